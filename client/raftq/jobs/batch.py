@@ -4,8 +4,9 @@
 batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
 the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and resumes with the remaining jobs.
 
-The cluster decides in each request what happens to a job whose ``key=`` is in use. Only if another job of the request
-depends on that job, it refuses the request (:func:`raftq.jobs.enqueue.inserts_of`), which is then sent without the job.
+The cluster decides in each request what happens to a job whose ``key=`` is in use. If another job of the request
+depends on that duplicate, the cluster refuses the request (:func:`raftq.jobs.enqueue.inserts_of`). The request is then
+sent again without the duplicate.
 """
 
 import threading
@@ -38,7 +39,8 @@ class OpenBatch:
     def add(self, job: Job[Any], insert: Insert) -> bool:
         """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
 
-        That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
+        The caller has to if no open batch is for the job's cluster, or if it is a task or thread that has outlived the
+        ``with`` block.
         """
         if not self._is_for(job.function.app):
             return self._outer is not None and self._outer.add(job, insert)
@@ -50,7 +52,7 @@ class OpenBatch:
             return True
 
     def has(self, app: JobApp, queue: str, key: str = "") -> bool:
-        """Return whether this batch or an outer one is open for an app, and has a job with ``key`` if that is given."""
+        """Return whether this batch or an outer one is open for ``app``. With ``key``, it must contain that key too."""
         with self._lock:
             pending = self._pending if self._is_for(app) else None
             if pending is not None and (not key or pending.has_key(queue, key)):
@@ -132,8 +134,8 @@ class PartialEnqueueError(RaftqError):
             else f"Some of {unsent.total:,} jobs may be"
         )
         super().__init__(
-            f"{state} enqueued, and then a request failed: {error.detail}. To enqueue the others, call enqueue_remaining() of"
-            " this error"
+            f"{state} enqueued, and then a request failed: {error.detail}."
+            " To enqueue the others, call enqueue_remaining() of this error"
         )
         self.remaining = unsent.jobs
         self._unsent = unsent
@@ -247,8 +249,8 @@ def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> 
         is_full_queue = error.detail.endswith(f" {queue}")  # only the error's text names the queue
         if is_full_queue and jobs > error.limit:
             refusal = TooLarge(
-                f"the queue {queue} can have {error.limit:,} tasks at most (max_tasks), and {jobs:,} jobs were to be enqueued"
-                " together: use smaller batches, or raise the limit"
+                f"the queue {queue} can have {error.limit:,} tasks at most (max_tasks),"
+                f" and {jobs:,} jobs were to be enqueued together: use smaller batches, or raise the limit"
             )
             refusal.limit, refusal.limit_name = error.limit, error.limit_name
             raise refusal from error

@@ -87,12 +87,12 @@ class BatchRun:
     """
 
     def __init__(self, function: JobFunction[..., Any], call: BatchCall) -> None:
-        self.runs: list[Run] = []  # of the jobs that are in the call
+        self.runs: list[Run] = []  # the runs of the jobs that take part in the call
         self.items: list[Any] = []
         self._function, self._call = function, call
         self._config = spec_of(function).config
         self._is_strict = self._config.order == "strict"
-        self._group = ""  # of the first job in the call
+        self._group = ""  # the group of the first job in the call
         self._errors: dict[Run, BaseException] = {}
 
     # --- before the call --------------------------------------------------------------------------
@@ -111,7 +111,10 @@ class BatchRun:
         return run
 
     def _fits(self, task: Task) -> bool:
-        """Return whether the decorator allows a further job. The queue's settings may be those of other code."""
+        """Return whether the decorator's ``size`` and ``per_group`` allow this task in the call.
+
+        The node has formed the batch by the queue's settings, which another release may have written.
+        """
         if self.runs and self._config.batch_per_group:
             is_same_tenant = task.group == self._group and (task.group or self._is_strict)
             if not is_same_tenant:
@@ -149,7 +152,10 @@ class BatchRun:
         return [run.current_job() for run in self.runs]
 
     def job_for_middlewares(self) -> CurrentJob:
-        """Return the first job with the group and headers that all share, so that no item runs as another's tenant."""
+        """Return the job that middlewares see: the first one, with only the group and headers that all jobs share.
+
+        This keeps an item from running under the tenant of another item.
+        """
         job = CurrentJob(self.state())
         for state in self.states() if job.headers else ():
             job.headers = dict(job.headers.items() & state.task.headers.items())
@@ -160,7 +166,7 @@ class BatchRun:
     # --- after the call ---------------------------------------------------------------------------
 
     def set_results(self, returned: object) -> None:
-        """Give each job its element of what the function has returned. Raise if that is not one for each item."""
+        """Give each job its element of the function's result. Raise unless there is one element per job."""
         results = [None] * len(self.runs) if returned is None else _as_list(returned)
         if len(results) != len(self.runs):
             raise ValueError(
@@ -201,8 +207,8 @@ class BatchRun:
 def _as_list(returned: Any) -> list[object]:
     """Return a sequence or an array as a list.
 
-    A DataFrame, or a tuple such as ``labels, scores``, raises TypeError. Its columns would pass for results as soon as
-    halving has made the batch that long.
+    A DataFrame, or a tuple such as ``labels, scores``, raises TypeError. Otherwise its columns would be mistaken for
+    results whenever a batch has as many items as it has columns.
     """
     items = returned.tolist() if is_array(returned) else returned
     is_sequence = isinstance(items, Sequence) or hasattr(items, "tolist")  # such as a Series

@@ -17,7 +17,7 @@ from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.outcomes.retry_policy import backoff_of
 from raftq.worker.worker import MAX_ATTEMPTS
 
-# The options of a run on a worker of raftq, and those that are stored as settings of the function's queue.
+# ``RUN_OPTIONS`` apply only if a raftq worker runs the job. ``_LIMITS`` are stored as settings of the function's queue.
 RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout", "pool"})
 _LIMITS: Final = (
     "max_running",
@@ -30,7 +30,7 @@ _LIMITS: Final = (
     "batch_wait_ms",
     "batch_per_group",
 )
-DEFAULT_POOL: Final = "default"  # of the functions and workers that name no pool
+DEFAULT_POOL: Final = "default"  # the pool of functions and workers that name none
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -114,7 +114,8 @@ class JobConfig:
 
     def is_retryable(self, error: BaseException | None) -> bool:
         """Return whether a job or step is retried after this error, if it has attempts left. Never raises."""
-        if isinstance(error, RetryError | WorkTimeoutError | Snooze):  # the last only in a group
+        # A Snooze gets here only as a member of an exception group.
+        if isinstance(error, RetryError | WorkTimeoutError | Snooze):
             return True
         if type(error) is ExceptionGroup:
             return all(map(self.is_retryable, error.exceptions))
@@ -132,7 +133,10 @@ class JobConfig:
 
 
 def refuse_options(names: Iterable[str], target: str, advice: str) -> None:
-    """Raise TypeError if there are ``names``: options that would be ignored. They may end in a unit, as in ``keep_ms``."""
+    """Raise TypeError if ``names``, the options that would have no effect on ``target``, is not empty.
+
+    The message drops a unit from the name: ``keep_ms`` becomes ``keep=``.
+    """
     if name := max(names, default=""):
         raise TypeError(f"{re.sub('_m?s$', '', name)}= has no effect on {target}: {advice}")
 

@@ -20,7 +20,8 @@ from raftq.model.tasks import Modification, Task
 P = ParamSpec("P")
 R = TypeVar("R")
 
-MAX_PROGRESS_BYTES: Final = 300  # as JSON; a full node refuses to grow a value by much more
+# The limit on the progress as JSON. A node with a full store refuses to grow a task by much more.
+MAX_PROGRESS_BYTES: Final = 300
 
 
 class CurrentJob(MigrationHints):
@@ -34,9 +35,9 @@ class CurrentJob(MigrationHints):
         self.key = state.task.key
         """The job's ``key=``, or ""."""
         self.group = state.task.group
-        """The job's ``group=``, or "". Around a batch of several groups, a middleware sees ""."""
+        """The job's ``group=``, or "". A middleware of a batch job sees "" if the batch has several groups."""
         self.headers = job_state.app_headers(state.task)
-        """Strings by name, as from :meth:`App.headers`. Around a batch, a middleware sees those that all its jobs share."""
+        """The headers from :meth:`App.headers`. A middleware of a batch job sees only those that all jobs share."""
         self.name = state.name
         """The name of the job's function."""
         self.queue = state.task.queue
@@ -91,18 +92,19 @@ class CurrentJob(MigrationHints):
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        # A write shows that the run is alive. It would hide a stuck poller that only repeats its last run's progress.
+        # Skip a run's first write if it repeats the stored progress. A write counts as a sign of life, and would hide a
+        # polling job that makes no progress.
         is_first = not self._state.channel.has_progressed
         if not (is_first and text == msgspec.json.encode(self._header.get(job_state.PROGRESS))):
             self._state.store(job_state.PROGRESS, encoded)
         self._state.channel.has_progressed = True
 
     def emit(self, chunk: object) -> None:
-        """Append a JSON value to the job's output, which ``job.stream()`` reads. Any thread can call this; it never blocks.
+        """Append a JSON value to the job's output, which ``job.stream()`` reads. Thread-safe, and never blocks.
 
-        Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be stored,
-        the run does not succeed. Each further run begins with a ``retry`` event, unless the last one has set its
-        :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
+        Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be
+        stored, the run does not succeed. Each further run begins with a ``retry`` event, unless the last one has set
+        its :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -168,14 +170,14 @@ def current_job() -> CurrentJob:
     """Return the running job.
 
     Raises:
-        MisuseError: this function was not called by a job, or by a batch job, which has :func:`current_jobs`.
+        MisuseError: the caller is not a job, or it is a batch job, which must use :func:`current_jobs`.
     """
     job: CurrentJob = _active_run().current_job()
     return job
 
 
 def current_jobs() -> list[CurrentJob]:
-    """Return the job of each item of the running batch, in the order of the items. In any other job, return only that.
+    """Return the job of each item of the running batch, in order. In an ordinary job, the list has only that job.
 
     Raises:
         MisuseError: this function was not called by a job.
@@ -190,6 +192,7 @@ def _active_run() -> ActiveRun:
         raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
     if run is None:
         raise MisuseError(
-            "no job is running: current_job() is for functions that a worker runs. In a test, use enqueue in app.inline()"
+            "no job is running: current_job() is for functions that a worker runs."
+            " In a test, use enqueue in app.inline()"
         )
     return run

@@ -1,7 +1,7 @@
-"""What the modules of this package share about an app and its functions, and what they hide from users.
+"""The internal state of apps and job functions, and the protocols that the modules of this package share.
 
-An ``App`` has an :class:`AppState`, and a ``JobFunction`` has a :class:`JobSpec`. The protocols let the lower modules use
-the upper ones without importing them: ``JobFunction`` implements :class:`JobDefinition`, ``App`` implements
+An ``App`` has an :class:`AppState`, and a ``JobFunction`` has a :class:`JobSpec`. The protocols let the lower modules
+use the upper ones without importing them: ``JobFunction`` implements :class:`JobDefinition`, ``App`` implements
 :class:`JobApp`, and ``Run`` implements :class:`ActiveRun`. ``raftq.testing`` attaches an :class:`InMemory` to an app.
 """
 
@@ -38,7 +38,7 @@ class InMemory:
 
     client: Client
     max_wait_s: float  # caps the timeout of ``Job.result``, so that a test fails fast
-    # Runs the jobs that are due, unless a worker is running. It takes the loop of an ``async`` caller.
+    # Runs the due jobs, unless a worker is running. Its argument is the caller's event loop, if the caller is async.
     run_ready: Callable[[AbstractEventLoop | None], Awaitable[None]]
     inline_runner: InlineRunner | None = None
 
@@ -110,7 +110,7 @@ class CallOptions(TypedDict, total=False):
     replace: bool
     delay_s: float
     at_ms: int  # since the epoch
-    after: list[Any]  # of ``Job``
+    after: list[Any]  # the ``Job`` handles to wait for
     after_any_end: bool
     priority: int
     group: str
@@ -163,7 +163,7 @@ def kept_for_ms(function: JobDefinition) -> int | None:
 
 
 class RunningJob(Protocol):
-    """What an enqueue or a wait inside a job uses of that job."""
+    """The view of a running job that ``enqueue`` and ``result`` need when that job calls them."""
 
     id: str
     name: str
@@ -178,13 +178,13 @@ class RunningJob(Protocol):
 
 
 class ActiveRun(Protocol):
-    """A run of a job. It creates both objects on demand, because few functions need them."""
+    """A run of a job. It creates its state and its ``CurrentJob`` on demand, because few functions need them."""
 
     def state(self) -> RunningJob: ...
 
     def current_job(self) -> Any: ...
 
-    # For each job of a batch. ``state`` is that of the first.
+    # These two methods return one item for each job of a batch. ``state`` returns the first job's state.
     def states(self) -> Sequence[RunningJob]: ...
 
     def current_jobs(self) -> Any: ...

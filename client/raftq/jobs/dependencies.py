@@ -66,7 +66,7 @@ def referred_job(
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
     stored = results.read(ended[document[JOB]])
-    # No deploy would repair the wrong result of an external job.
+    # Reject at once if an external job's result has the wrong type, because waiting for a deploy would not help.
     if owner is not None and spec_of(owner).config.is_external:
         try:
             spec_of(owner).arguments.decode_result(*stored, memo and memo.within("declared "))
@@ -113,7 +113,8 @@ async def _read_results(ids: Sequence[str], client: AsyncClient) -> Results:
 def _result_of(id_: str, task: Task | None) -> Mapping[str, Any]:
     if task is None:
         raise Reject(
-            f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= had expired at the enqueue"
+            f"the job {id_}, whose result this one needs, is gone:"
+            " it was removed, or its keep= had expired at the enqueue"
         )
     if not is_done_queue(task.queue):
         raise Snooze(RECHECK_DELAY)

@@ -1,7 +1,7 @@
 """Send the inserts of jobs. The cluster decides what happens if a job's ``key=`` is in use, in the same request.
 
-So the id of a job with a key is certain only with the response: a duplicate gets the id of the existing job. A job may
-be prepared before that is known of its dependencies, for example in a batch. :func:`resolved` corrects their ids.
+So the id of a job with a key is certain only after the response: a duplicate gets the id of the existing job. In a
+batch, for example, a job is prepared before the ids of its dependencies are certain. :func:`resolved` corrects them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,7 +36,7 @@ class PendingJobs:
         return (queue, key) in self._by_key
 
     def add(self, job: Job[Any], insert: Insert) -> None:
-        """Add a job. Those with one key share an id: the first call counts, or else the last with ``replace``.
+        """Add a job. Jobs with the same key are merged: the first wins, unless a later one has ``replace``.
 
         Raises:
             InvalidRequest: a job of another named group has the key.
@@ -59,7 +59,7 @@ class PendingJobs:
         first_ref.repeats.append(ref)
 
     def _move_behind_dependencies(self, replaced: JobRef, replacement: JobRef) -> None:
-        moved = {replaced.id: None}  # an ordered set, with all its dependents
+        moved = {replaced.id: None}  # an ordered set of the replaced job and all its dependents
         for id_, (job, _) in self._by_id.items():
             if moved.keys() & ref_of(job).dependencies.keys():
                 moved[id_] = None
@@ -108,13 +108,13 @@ def resolved(job: Job[Any], insert: Insert) -> Insert:
 
 
 def never_duplicate(insert: Insert) -> Insert:
-    """Return an insert that the cluster refuses if it would be a duplicate, for a request that relies on its id."""
+    """Return a copy of the insert that fails instead of being deduplicated, for a request that relies on its id."""
     rules: dict[str, KeyRule] = {"keep": "fail", "replace_failed": "replace_failed_or_fail"}
     return replace(insert, if_key_exists=rules.get(insert.if_key_exists, insert.if_key_exists))
 
 
 def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
-    """Return the inserts for one request. It is refused if a job that another one depends on is a duplicate."""
+    """Return the inserts for one request, which the node refuses if a dependency among them is a duplicate."""
     awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
     return [never_duplicate(it) if it.key and it.id in awaited else it for it in inserts]
@@ -129,12 +129,14 @@ async def without_existing(
     probes = [replace(insert, after=(), after_needs="end") for _, insert in refused]
     try:
         tasks = (await client.modify(inserts=probes, dry_run=True)).inserted if probes else []
-    except DependencyError as error:  # an earlier attempt, whose idempotency key has expired
+    except DependencyError as error:
+        # An earlier attempt has inserted these jobs, and its idempotency key has expired.
         ids = {part.id for part in error.failed}
     else:
         for (job, _), task in zip(refused, tasks, strict=True):
             record_outcome(job, task)
-        ids -= {task.id for task in tasks}  # their keys have become free
+        # Send those jobs again whose keys have become free since the refusal.
+        ids -= {task.id for task in tasks}
     return [(job, insert) for job, insert in prepared if insert.id not in ids]
 
 
@@ -143,7 +145,7 @@ def _with_ids(old: Sequence[str], ids: Mapping[str, str]) -> list[str]:
 
 
 def _with_references(value: Any, ids: Mapping[str, str]) -> Any:
-    """Return encoded arguments with other ids in the jobs among them."""
+    """Return encoded arguments in which the ids of job references are replaced according to ``ids``."""
     if isinstance(value, list | tuple):
         return [_with_references(item, ids) for item in value]
     if not isinstance(value, dict):

@@ -80,7 +80,7 @@ T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
-# How many enqueued jobs a run remembers, so that it cannot wait for them.
+# The maximum number of enqueued jobs that a run remembers. ``check_may_wait`` refuses to wait for these jobs.
 MAX_ENQUEUED_IDS: Final = 10_000
 _SCHEDULE_OPTIONS: Final = {"key", "group", "priority", "keep_ms", "expires_ms", "history"}
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
@@ -152,11 +152,11 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
             after: run the job when these jobs have succeeded, plus ``delay``. While one is dead-lettered, it waits. If
-                one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are waited
-                for automatically.
+                one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are
+                waited for automatically.
             after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
-            priority: of this function's jobs, those with a higher priority run first; the default is 0. It has no effect
-                between functions, so give an urgent one its own ``pool``. With an ``order`` other than
+            priority: of this function's jobs, those with a higher priority run first; the default is 0. It has no
+                effect between functions, so give an urgent one its own ``pool``. With an ``order`` other than
                 ``"priority"``, a job refuses it, and a workflow only passes it on to its children.
             group: a customer, a tenant or the like. Groups share the workers, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
@@ -207,7 +207,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             merged.pop("after", None)
         elif "delay_s" in options or "after" in options:
             merged.pop("at_ms", None)
-        copy = object.__new__(type(self))  # without __init__, which reads the type hints
+        copy = object.__new__(type(self))  # skips __init__, to avoid reading the type hints again
         vars(copy).update(vars(self), _options=merged)
         return copy
 
@@ -236,7 +236,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Return a handle for the job with this id, or with this key. Sends no request.
 
         A handle by key looks the job up at each call, so it follows the key from one job to the next. It finds the
-        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting replacement.
+        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting
+        replacement.
         """
         if id is not None and key is None:
             return self._handle_class(self, id)
@@ -249,12 +250,15 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     async def aschedule(
         self, schedule: Schedule | Duration, /, *args: P.args, **kwargs: P.kwargs
     ) -> datetime | None:
-        """Run the function periodically with these arguments. Return the next run, or None if it is paused or has ended.
+        """Run the function periodically with these arguments, and return the time of its next run.
 
-        ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names it.
-        The same key replaces the schedule, but keeps its pause and a run that is due. The next run moves only if the
-        times have changed, so the call is safe to repeat. It takes effect at once, even in a job or in ``app.batch()``.
-        New arguments cancel a last run that only waits, at the next time. A schedule without further runs is deleted.
+        The result is None if the schedule is paused or has ended.
+
+        ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names
+        it. The same key replaces the schedule, but keeps its pause and a run that is due. The next run moves only if
+        the times have changed, so the call is safe to repeat. It takes effect at once, even in a job or in
+        ``app.batch()``. New arguments cancel a last run that only waits, at the next time. A schedule without further
+        runs is deleted.
 
         Runs get the options ``group``, ``priority``, ``keep``, ``expires`` and ``history``, but not the key.
         To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.
@@ -388,7 +392,8 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     if connection is not None and insert.after:
         raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
     if connection is not None and not is_in_memory(app):
-        # Whether it is a duplicate is decided after the commit. In a group, the key could lead to another tenant's job.
+        # The cluster detects a duplicate only after the commit, so the handle looks the job up by key. A job with a
+        # group keeps its id instead, because another tenant's job could hold the key.
         ref_of(job).is_by_key = bool(job.key) and not insert.group
         return _insert_in_transaction(connection, insert)
     bridge = bridge_of(app.client)
@@ -433,7 +438,7 @@ def prepare(
         _check_dependency_count(len(dependencies))
     key = stored_key(options["key"]) if "key" in options else ""
     at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
-    # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
+    # ``app.inline()`` ignores delays, unless a job enqueues itself: without its delay, it would loop forever.
     if inline_runner(function.app) is not None and not _running_job(function.queue, key):
         at_ms = delay_s = None
     job = handle_of(function, _new_id(), key=key, is_replacement=bool(options.get("replace")))
@@ -441,7 +446,7 @@ def prepare(
     ref.dependencies = dependencies
     if job.is_replacement:
         _check_replacement(options)
-    # The function's record may be missing, or be that of another release.
+    # Send these options with each job, because the function's record may be missing or from another release.
     keep_ms, expires_ms = kept_for_ms(function), options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
         function.queue,
@@ -474,7 +479,10 @@ def _refuse_while_worker_loads(function: JobFunction[..., Any]) -> None:
 
 
 def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[str, str]:
-    """Return the headers of a new job, or for None of a schedule. A body calls no hook, because it is replayed."""
+    """Return the headers of a new job, or of a schedule if ``job`` is None.
+
+    The app's header hooks are not called in a workflow's body, because the body is replayed.
+    """
     is_unrecorded = job is not None and options_of(function).get("history") is False
     headers = {HISTORY_HEADER: "off"} if is_unrecorded else {}
     for hook in () if in_workflow_body.get() else app_state(function.app).header_hooks:
@@ -621,7 +629,7 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
 
 
 def _running_job(queue: str, key: str) -> RunningJob | None:
-    """Return the job with this key if it is the caller, or is in the caller's batch."""
+    """Return the calling job, or a job of its batch, if that job has this queue and key."""
     run = active_run.get()
     if run is None or not key:
         return None

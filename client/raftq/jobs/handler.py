@@ -62,7 +62,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 
 
 async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
-    """Decode the arguments, call the function, and encode its result. Middlewares see each error of this."""
+    """Decode the arguments, call the function, and encode its result, all inside the middlewares."""
     ids = run.parent_ids
     args, kwargs = run.decode_arguments(await aended_jobs(function.app, ids) if ids else {})
     try:
@@ -107,7 +107,7 @@ async def around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> As
     async with AsyncExitStack() as stack:
         for middleware in middlewares:
             if is_async_middleware(middleware):
-                enter: Any = asynccontextmanager(middleware)  # type: ignore[arg-type] # it is one
+                enter: Any = asynccontextmanager(middleware)  # type: ignore[arg-type] # checked above
                 await stack.enter_async_context(enter(job))
             else:
                 stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]

@@ -1,8 +1,8 @@
 """The class ``Job``: read the state and the result of a job, cancel it, or run it again.
 
 Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``blocking_method`` and
-``awaitable_method`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
-with ``app.inline()``, they then run the jobs that have become ready.
+``awaitable_method`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a
+test with ``app.inline()``, they then run the jobs that have become ready.
 
 :mod:`raftq.jobs.job_state` describes how a job is stored.
 """
@@ -92,10 +92,10 @@ class Status:
     reason: str
     """A sentence that says why the job is not running, or why it was cancelled; "" if it runs or has finished.
 
-    For a workflow in progress, it says what that is doing, such as "40 of 150 children done".
+    For a workflow in progress, it says what the workflow is doing, such as "40 of 150 children done".
     """
     attempt: int
-    """The number of failed runs since the job was enqueued or requeued; of a workflow, those of its failing steps."""
+    """The number of failed runs since the enqueue or requeue. For a workflow, the failures of its retrying steps."""
     error: str
     """The error of the last failed run, with its traceback."""
     progress: Any
@@ -141,7 +141,7 @@ def awaitable_method(
         loop = asyncio.get_running_loop()
 
         async def run(client: AsyncClient) -> T:
-            awaiting_loop.set(loop)  # in the context of this call's own task
+            awaiting_loop.set(loop)  # needs no reset, because this call has its own task
             return await method(self, client, *args, **kwargs)
 
         result = await bridge_of(app.client).arun(run)
@@ -156,7 +156,7 @@ def awaitable_method(
 async def job_not_found(
     client: AsyncClient, id_: str, queues: Container[str], default: str
 ) -> JobNotFound:
-    """Return the error for a missing job: with its end time if the events show it, else with ``default``."""
+    """Return the error for a missing job. Its message is ``default``, unless recent events show the job's end."""
     with suppress(RaftqError):  # best effort
         events = (await client.task_events(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
@@ -168,10 +168,10 @@ async def job_not_found(
 
 
 class JobRef:
-    """Which task a :class:`Job` stands for. This can change: the cluster decides who has a key.
+    """The task that a :class:`Job` refers to. It can change, because the cluster decides which job holds a key.
 
-    A handle by key stands for the current use of the key, and ``id`` is the one that it found last. Until then, its ``id``
-    is a placeholder that no task has.
+    A handle by key refers to the job that currently holds the key, and ``id`` comes from its latest lookup. Before the
+    first lookup, ``id`` is a placeholder that no task has.
     """
 
     def __init__(self, function: JobDefinition, id_: str, key: str, *, is_by_key: bool) -> None:
@@ -180,9 +180,11 @@ class JobRef:
         self.key = key
         self.is_by_key = is_by_key
         self.has_id = not is_by_key
-        self.dependencies: dict[str, JobRef] = {}  # by their ids when this job was prepared
-        self.repeats: list[JobRef] = []  # the later handles with its key in the same request
-        self.is_in_batch = False  # True within ``with app.batch()``, and after it has raised
+        # The jobs that this job waits for, by the ids that they had when it was prepared.
+        self.dependencies: dict[str, JobRef] = {}
+        self.repeats: list[JobRef] = []  # later handles with the same key in the same request
+        # True while the job waits in ``with app.batch()``. It stays True if that block raises.
+        self.is_in_batch = False
         self.start: Insert | None = None  # see ``Workflow.with_start``
 
     def found(self, id_: str) -> None:
@@ -190,7 +192,7 @@ class JobRef:
         self.id, self.has_id = id_, True
 
     def check_is_sent(self) -> None:
-        """Raise MisuseError if a request would overtake the batch with this job, or start it outside of a batch."""
+        """Raise MisuseError if the job is still in an unsent batch, or if ``with_start`` is used inside a batch."""
         batch, key = current_batch.get(), "" if self.start else self.key
         is_affected = self.start is not None or self.is_by_key
         if self.is_in_batch or (
@@ -206,7 +208,10 @@ class JobRef:
         return any(dependency.is_by_key for dependency in self.dependencies.values())
 
     async def look_up(self, client: AsyncClient, *, is_latest: bool = False) -> Task | None:
-        """For a handle by key, find the current or the latest use of the key, and return its task. Otherwise return None."""
+        """Return the task that holds the key, and record its id. Return None if there is none, or for a handle by id.
+
+        With ``is_latest``, prefer a replacement that is still waiting.
+        """
         tasks = await client.tasks(self.function.queue, key=self.key) if self.is_by_key else []
         if not tasks:
             return None
@@ -222,13 +227,13 @@ class JobRef:
     async def act(
         self, client: AsyncClient, request: CancelRequest | RequeueRequest
     ) -> ActionResult | None:
-        """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
+        """Cancel or requeue the job. Return None if it does not exist, and raise ``InvalidRequest`` on a refusal."""
         self.check_is_sent()
         request.queue = self.function.queue
         request.key, request.ids = (self.key, UNSET) if self.is_by_key else (UNSET, [self.id])
         try:
             (result,) = (await send_action(client, request)).results
-        except (InvalidRequest, TooLarge):  # the id is untrusted input
+        except (InvalidRequest, TooLarge):  # a malformed id or key means that there is no such job
             return None
         check_known([result.outcome], Outcome)
         if result.outcome == "not_found":
@@ -269,7 +274,7 @@ class Job(MigrationHints, Generic[R_co]):
 
     @property
     def id(self) -> str:
-        """The id of the job. Each use of a key has its own.
+        """The id of the job. Jobs that reuse a key have different ids.
 
         A handle from ``function.job(key)`` has the id that its last call, such as ``status()``, has found.
 
@@ -280,7 +285,7 @@ class Job(MigrationHints, Generic[R_co]):
             raise MisuseError(f"the id of {self} is not known yet: call status() first")
         return self._ref.id
 
-    async def _result(self, client: AsyncClient, timeout: Duration = 60) -> R_co:  # noqa: ASYNC109 - part of the public API
+    async def _result(self, client: AsyncClient, timeout: Duration = 60) -> R_co:  # noqa: ASYNC109 - public API
         """Wait until the job has finished, and return what the function returned.
 
         Raises:
@@ -309,7 +314,7 @@ class Job(MigrationHints, Generic[R_co]):
                 client, self._ref.id, [self.function.queue], error.detail
             ) from None
         state, reason = task.state, ""
-        assert state  # it was read
+        assert state  # the node sets the state in the response to each read
         if state == "cancelled" and task.queue == self.function.queue:
             reason = "it was cancelled, and its function has not ended yet"
         elif state == "cancelled":
@@ -399,12 +404,13 @@ class Job(MigrationHints, Generic[R_co]):
                 yield event
 
     async def _reader(self, after: int, client: AsyncClient) -> StreamReader:
-        """Return a reader, unless the id is that of an unrelated task, whose output the caller may not be meant to see."""
+        """Return a reader for the job's stream. Refuse the id of another function's task, to protect its output."""
         try:
             task = await self._fetch_task(client)
         except JobNotFound as missing:
             error = await job_not_found(client, self._ref.id, [self.function.queue], missing.detail)
-            if not error.ended_at:  # otherwise it has just finished without output
+            # With ``ended_at``, the job has just finished without output, which is not an error.
+            if not error.ended_at:
                 raise
         else:
             is_decided = task.queue != self.function.queue
@@ -417,7 +423,7 @@ class Job(MigrationHints, Generic[R_co]):
         )
 
     async def _stream_cursor(self, client: AsyncClient) -> int:
-        """Return the cursor behind the output so far. Get it before you send a signal, to stream only what follows.
+        """Return the cursor at the end of the output so far. Get it before a signal, to stream only what follows.
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
@@ -532,14 +538,14 @@ class Job(MigrationHints, Generic[R_co]):
                 task = await self._fetch_current(client, **wait_options)
             else:
                 task = await client.task(self._ref.id, **wait_options)
-        except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
+        except (NotFound, InvalidRequest, TooLarge):  # a malformed id or key means no such job
             raise self._missing_error() from None
         if task.queue not in queues_of(self.function.queue):
             raise self._missing_error()
         return task
 
     async def _fetch_current(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the current use of the key. A wait stays with the use that was found last, unless a replacement takes its place."""
+        """Read the job that holds the key. A waiting read follows the job found last, unless that was replaced."""
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
                 known = await client.task(self._ref.id, **wait_options)
@@ -587,8 +593,8 @@ def _cancelled_text(task: Task) -> str:
 def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A job may only read the result of a job that has ended (``is_decided``) and that someone else has enqueued. If it could
-    read that of a job which it has just enqueued, the error would depend on which of the two is faster.
+    A job may only read the result of a job that has ended (``is_decided``) and that someone else has enqueued. A job
+    that the caller has enqueued is refused even if it has ended, so that the error does not depend on timing.
 
     Raises:
         Reject: the caller is a job that may not wait for ``job``.

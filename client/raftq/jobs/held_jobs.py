@@ -16,7 +16,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError
 from raftq.model.tasks import Change, Task
 
-MAX_TRIES: Final = 50  # for a change that conflicts with other clients' changes
+MAX_TRIES: Final = 50  # how often a change is tried if it conflicts with other clients' changes
 RETRY_PAUSE_S: Final = 0.02  # the backoff after a conflict
 
 

@@ -37,7 +37,7 @@ def result_for_history(result: object) -> dict[str, object]:
 async def write_retention(
     client: AsyncClient, rows: Iterable[Settings], queue: str, history_ms: int
 ) -> bool:
-    """Override a setting in ``rows`` that contradicts ``history=``, because it takes precedence over the function's record.
+    """Set the queue's retention if a setting in ``rows`` contradicts ``history=``, which it would otherwise override.
 
     That needs the permission ``admin``. After a refusal, log it and return False: jobs must run without a history too.
     """

@@ -28,7 +28,7 @@ def refuse_workflow(function: JobDefinition, task: Task) -> None:
 
 
 def incompatible_pause_ms(incompatible_ms: int) -> int:
-    """Return the delay before the next try of a job that has been incompatible for so long."""
+    """Return the delay before the next try of a job that has been incompatible for ``incompatible_ms``."""
     return min(max(incompatible_ms, INCOMPATIBLE_PAUSE_MS), MAX_INCOMPATIBLE_PAUSE_MS)
 
 

@@ -42,7 +42,7 @@ TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 
 
 def is_failed_child(task: Task) -> bool:
-    """Return whether a job has failed and has handed its error to its workflow. The task must come from a read."""
+    """Return whether a job has failed and has passed its error to its workflow. Only reads set ``task.state``."""
     return bool(task.cancelled) and task.state == "failed"
 
 
@@ -91,7 +91,10 @@ def final_header(task: Task) -> dict[str, Any] | None:
 
 
 def completion(task: Task, result: object = UNSET, function_keep_ms: int | None = None) -> Change:
-    """Return the change that finishes a job. The node uses ``function_keep_ms`` only if no worker could declare that."""
+    """Return the change that finishes a job.
+
+    The node uses ``function_keep_ms`` only if no worker could store the function's ``keep`` in the cluster.
+    """
     return Change(
         id=task.id,
         version=task.version,

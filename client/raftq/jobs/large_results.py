@@ -18,9 +18,8 @@ async def encode_without_blocking(encode: Callable[[object], T], result: object)
     """Return ``encode(result)``. A cancellation is ignored: the function has ended, so its result counts."""
     if type(result) in SCALARS or not _is_large(result):
         return encode(result)
-    with ThreadPoolExecutor(
-        1, "raftq-encode"
-    ) as thread:  # jobs may have filled the default executor
+    # Use a new thread, because jobs may occupy all threads of the default executor.
+    with ThreadPoolExecutor(1, "raftq-encode") as thread:
         encoding = asyncio.wrap_future(thread.submit(copy_context().run, encode, result))
         while not encoding.done():
             with suppress(asyncio.CancelledError):
@@ -29,6 +28,6 @@ async def encode_without_blocking(encode: Callable[[object], T], result: object)
 
 
 def _is_large(result: object) -> bool:
-    with suppress(Exception):  # from the result's class; encoding will report it
+    with suppress(Exception):  # the result's own code may raise; encoding will report that
         return has_more_parts(result, MAX_PARTS_ON_LOOP)
     return False

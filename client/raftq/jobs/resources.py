@@ -1,7 +1,8 @@
 """Resources that the jobs in a worker process share, such as a connection: opened on first use, closed at exit.
 
-Each has an empty context of its own. Otherwise a pool's background tasks would log and trace as the job that opened it.
-It also opens in a thread or asyncio task of its own, so that a job's timeout or cancellation ends only that job's wait.
+Each resource opens in an empty ``contextvars.Context``. Otherwise a connection pool's background tasks would log and
+trace as the job that opened it. It also opens in its own thread or asyncio task, so that a job's timeout or
+cancellation ends only that job's wait.
 """
 
 import asyncio
@@ -21,7 +22,8 @@ from raftq.worker.exceptions import FatalWorkerError
 
 T = TypeVar("T")
 
-POLL_S: Final = 0.01  # a job polls for the opening, because a wait for a lock cannot be interrupted
+# How often a job checks whether a resource has opened. It polls, because a wait for a lock cannot be interrupted.
+POLL_S: Final = 0.01
 
 _log = logging.getLogger("raftq.worker")
 
@@ -41,7 +43,8 @@ class Resource(Generic[T]):
         while (opened := self._opened.get(os.getpid())) is None:
             errors: list[BaseException] = []
             thread = threading.Thread(target=self._try_to_open, args=(errors,), daemon=True)
-            # No job interrupts the main thread, and it may be within an import for which another thread would wait.
+            # In the main thread, open the resource directly. The worker never interrupts that thread, and it may hold
+            # an import lock on which another thread would deadlock.
             if threading.current_thread() is threading.main_thread():
                 self._try_to_open(errors)
             else:
@@ -79,7 +82,8 @@ class AsyncResource(Generic[T]):
     def __init__(self, function: Callable[[], AsyncIterator[T]]) -> None:
         self._open = asynccontextmanager(function)
         self._opened: dict[asyncio.AbstractEventLoop, asyncio.Future[T]] = {}
-        self._holders: set[asyncio.Task[None]] = set()  # keeps them from being garbage collected
+        # Strong references to the ``_hold`` tasks, so that they are not garbage collected.
+        self._holders: set[asyncio.Task[None]] = set()
         self._name = getattr(function, "__name__", "")
 
     def __call__(self) -> Coroutine[Any, Any, T]:
@@ -92,8 +96,8 @@ class AsyncResource(Generic[T]):
             loop = asyncio.get_running_loop()
         except RuntimeError:
             raise MisuseError(
-                f"only async def jobs can use the resource {self._name}, because it is an async def itself: make this job an"
-                " async def, or write another resource for it with def"
+                f"only async def jobs can use the resource {self._name}, because it is an async def itself:"
+                " make this job an async def, or write another resource for it with def"
             ) from None
         return self._get(loop)
 

@@ -60,7 +60,8 @@ class FinalCommitSize:
         max_bytes = max(limits.body_bytes - limits.value_bytes - _OWN_BYTES, limits.body_bytes // 2)
         if count > MAX_ADDED_OPERATIONS or size_bytes > max_bytes:
             raise ValueError(
-                f"at its end, a job can enqueue or change {MAX_ADDED_OPERATIONS} others at most, of {max_bytes / 2**20:.0f} MiB together,"
+                f"at its end, a job can enqueue or change {MAX_ADDED_OPERATIONS} others at most,"
+                f" of {max_bytes / 2**20:.0f} MiB together,"
                 " and each of their dependencies counts as one: enqueue a few jobs that enqueue the others"
             )
         self._operations, self._bytes = count, size_bytes
@@ -103,7 +104,7 @@ class RunState:
         self.header = task.job_header
         self.new_fields: dict[str, Any] = {}  # the fields of the header that this run has set
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
-        self.is_in_shared_call = False  # with other jobs of a batch
+        self.is_in_shared_call = False  # whether the job runs in a batch with other jobs
         self._function = function
         # For the final commit: what ``then`` and ``modify_on_success`` have collected, and its size.
         self._follow_ups = enqueue.PendingJobs()
@@ -155,7 +156,8 @@ class RunState:
         inherited = job_state.app_headers(self.task)
         own = dict(insert.headers or {})
         if spec_of(self._function).config.batch_size:
-            # In a batch, ``@app.headers`` does not see this job's context, and may return a default tenant.
+            # In a batch, inherited headers win, because ``@app.headers`` does not see this job's context, and may
+            # return a default tenant.
             insert.headers = own | inherited
         else:
             insert.headers = inherited | own
@@ -163,7 +165,10 @@ class RunState:
         self._follow_ups.add(job, insert)
 
     def _keeps_key(self) -> bool:
-        """Return whether this job holds its key beyond its end. A node would let the final commit take it."""
+        """Return whether ``keep`` makes this job hold its key after its end.
+
+        The worker has to check this, because a node would give the key to a follow-up in the final commit.
+        """
         keep_ms = self.task.keep_ms or spec_of(self._function).config.keep_ms or 0
         return keep_ms > 1  # a node stores ``keep=0`` as 1 ms
 
@@ -200,7 +205,7 @@ class RunState:
         self._modifications.append(modification)
 
     def _add_to_size(self, modification: Modification) -> None:
-        """Refuse now what the node would refuse when the work is done."""
+        """Count a modification towards the final commit. Raise ``Reject`` now if that commit becomes too large."""
         try:
             self._size.add(modification, self.channel.node_limits)
         except ValueError as error:
@@ -228,7 +233,8 @@ class RunState:
             for each in self._modifications
             for it in (*each.changes, *each.deletes)
         ):
-            own = replace(own, deletes=())  # the function has chosen another end for its task
+            # ``modify_on_success`` already changes or deletes the job's task, so drop the default delete.
+            own = replace(own, deletes=())
         modifications = [own, *self._modifications]
         # Each field of a Modification is a list, such as ``inserts``. Concatenate the lists, field by field.
         merged_fields = {
@@ -240,7 +246,7 @@ class RunState:
     async def _resolve(self, _task: Task, error: DependencyError) -> Modification:
         """Return the commit without the follow-ups that are duplicates, and with the ids of the existing jobs instead.
 
-        The key of a follow-up is in use, and others need its id; see :func:`raftq.jobs.enqueue.inserts_of`.
+        Called if a follow-up's key is in use and others depend on it; see :func:`raftq.jobs.enqueue.inserts_of`.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
         return self._commit(await bridge_of(self._function.app.client).arun(ask))

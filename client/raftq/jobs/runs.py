@@ -76,7 +76,7 @@ class Run:
         return [self.state()]
 
     def _objects(self) -> tuple[RunState, CurrentJob]:
-        """Create these objects on demand, because few functions need them.
+        """Return the run's state and ``CurrentJob``. They are created on demand, because few functions need them.
 
         Threads that the function has started can call this too. If two create the objects at once, both append them and
         then use the first ones, so no lock is needed.
@@ -87,9 +87,9 @@ class Run:
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
-        """Return the commit that ends a job which was incompatible for its ``expires``, or None if it should run.
+        """Return a cancellation if the job has waited for compatible code beyond its ``expires``; otherwise None.
 
-        The cluster expires all other jobs. It cannot expire this one, whose time restarts whenever it is handed back.
+        The cluster expires all other jobs. It cannot expire an incompatible job, whose timer restarts at each release.
 
         Raises:
             Reject: the header is invalid.
@@ -123,7 +123,8 @@ class Run:
             raise Reject(f"an argument is invalid: {error}") from error
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
-        if self._header.incompatible_since is not None:  # ``base_header`` leaves this field out
+        # The arguments match now, so clear the ``incompatible_since`` mark, which ``base_header`` leaves out.
+        if self._header.incompatible_since is not None:
             channel_of(self._context).change_contents(job_header=job_state.base_header(self._task))
         return arguments
 
@@ -154,7 +155,7 @@ class Run:
         try:
             text = encode_json(results.of_success(self._task, fields), sys.maxsize)
             self._result, self._result_bytes = text, len(text)
-        except InvalidRequest as error:  # such as infinity
+        except InvalidRequest as error:  # for example, the result contains infinity
             raise Reject(f"the function has run, but {error}") from error
 
     async def check_result_size(self, client: AsyncClient) -> None:
@@ -169,7 +170,7 @@ class Run:
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.
 
-        A job that is not kept is deleted here, as its completion would do, because its result may be truncated.
+        A job without ``keep`` is deleted rather than completed, because its result may be truncated.
         """
         ending = None
         if self._is_kept:

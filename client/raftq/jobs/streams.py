@@ -19,8 +19,8 @@ from raftq.wire.formats import MalformedError, check_nesting
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
-RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
-# Of one stream; with 16 bits above them, a cursor stays exact in JavaScript.
+RETRY: Final = Backoff(0.1, 2.0)  # the backoff between reads during an outage
+# The number of positions in a stream. A cursor adds a 16-bit hash above them, and still fits a JavaScript number.
 _POSITIONS: Final = 2**36
 
 
@@ -28,14 +28,18 @@ def encode_chunk(chunk: object) -> Raw:
     """Return the JSON of a chunk, so that later changes of the object have no effect. Raises as ``CurrentJob.emit``."""
     try:
         text = encode_payload(encode(chunk, "the chunk"))
-        check_nesting(bytes(text), MAX_PAYLOAD_NESTING)  # the node would refuse the whole batch
+        # Check the nesting now, because the node would refuse the whole batch for one such chunk.
+        check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except (InvalidRequest, MalformedError, TooLarge) as error:
         raise ValueError(f"the chunk cannot be emitted: {error}") from None
     return text
 
 
 def first_cursor_of(id_: str) -> int:
-    """Return what a handle by key adds to the positions in a task's stream, so that a cursor fits no other use of the key."""
+    """Return the offset that a handle by key adds to the stream positions of this task.
+
+    It is derived from the id, so that a cursor is not accepted for another job with the same key.
+    """
     return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 
 

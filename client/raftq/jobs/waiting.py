@@ -18,8 +18,8 @@ from raftq.wire.names import queues_of
 J = TypeVar("J", bound=Job[Any])
 
 JOBS_PER_POLL: Final = 256
-MAX_READS_PER_S: Final = 1_500  # of jobs that have not ended
-MIN_PAUSE_S: Final = 0.02  # between two polls; it grows while no job ends, so waiting is cheap
+MAX_READS_PER_S: Final = 1_500  # the maximum rate at which unfinished jobs are read
+MIN_PAUSE_S: Final = 0.02  # the shortest pause between polls; it grows while no job ends
 MAX_PAUSE_S: Final = 1.0
 
 
@@ -34,7 +34,8 @@ def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompl
     raises ``JobNotFound``.
 
     Raises:
-        TimeoutError: a poll after the timeout has failed, or has found jobs that have not ended. They are not cancelled.
+        TimeoutError: a poll after the timeout has failed, or has found jobs that have not ended. They are not
+            cancelled.
         Reject: you call this inside another job, which must not wait.
     """
     return AsCompleted(jobs, inf if timeout is None else duration_s(timeout))

@@ -1,13 +1,14 @@
 """Set up a ``Worker`` for the jobs of some apps.
 
 The worker claims from the queue of each function. It also stores the schedules and limits from ``@app.job`` in the
-cluster. An external function is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
+cluster. An external function is only declared in its app: a person or another program finishes its jobs, so no worker
+claims them.
 
-A worker runs the functions of its pools. It also stores the records of the others, so that the cluster can name a pool
-that has never had a worker.
+A worker runs the functions of its pools. It also stores the records of other pools' functions, so that the cluster can
+report a pool that has never had a worker.
 
-A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for external
-ones, because the workers of the others may run another release.
+A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for
+external ones, because the workers of the others may run another release.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -46,7 +47,7 @@ class WorkerApp(JobApp, Protocol):
 
 
 class _WorkflowSpec(Protocol):
-    """What a worker uses of the spec of a workflow, whose package is above this one."""
+    """What a worker uses of a ``WorkflowSpec``. This package cannot import ``raftq.workflows``."""
 
     def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
 
@@ -90,7 +91,8 @@ def worker_of(
     async def load_and_store(client: AsyncClient) -> None:
         for state in map(app_state, apps):
             for pool, name, resource in state.pool_resources:
-                if pool in running_pools and state.in_memory is None:  # a test may not need it
+                # In a test, resources open only on first use, because the test may not need them.
+                if pool in running_pools and state.in_memory is None:
                     await open_resource(name, resource, control.services.threads)
         await deploy_sync.write(client)
 
@@ -108,7 +110,7 @@ def worker_of(
 def _select(
     apps: Sequence[WorkerApp], only: Collection[str] | None, pools: Collection[str]
 ) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
-    """Return the functions that a worker runs, each with its app, and by queue those whose records it stores."""
+    """Return the functions to run, each with its app, and the functions whose records to store, by queue."""
     _check_pools(apps, pools)
     functions = _functions_of(apps)
     selected = functions.keys() if only is None else _selected_queues(apps, only, pools)
@@ -133,7 +135,7 @@ def _check_options(names: set[str]) -> None:
 
 
 def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFunction[..., Any]]]:
-    """Return the functions that workers run, each with its app: those that are not external, or that a test has mocked."""
+    """Return the functions that workers run, each with its app. External ones count only if a test has mocked them."""
     return [
         (app, function)
         for app in apps
@@ -211,7 +213,8 @@ def handle_jobs(
     control_of(worker).handle(
         function.queue,
         handler,
-        attempts=1 if config.is_external else config.attempts,  # a mock; see ``_is_mocked``
+        # An external function runs here only as a test's mock, which is not retried.
+        attempts=1 if config.is_external else config.attempts,
         backoff=backoff,
         retry_if=config.is_retryable,
         failed_header=job_state.final_header,

@@ -1,18 +1,20 @@
-"""Call a handler once for the tasks of a batch, and retry them so that only a guilty one is dead-lettered.
+"""Call a handler once for a batch of tasks. After a failure, split the batch to find the task that causes it.
 
 Each task keeps its own :class:`~raftq.worker.execution.TaskRun`, with its lease, timeout and commit. Only the call is
-shared. It is interrupted when all its tasks are, so one that is cancelled or lost waits for the others.
+shared. The call is interrupted only when all its runs are, so a cancelled or lost task waits for the others.
 
-A call that fails does not show which task is at fault. It counts as an attempt of each, but dead-letters none, unless it
-had only one. Its message may quote any of them, so they store only its class. The retry's ``max_batch`` is set by the
-first line that applies:
+A failed call does not show which task is at fault. So it counts as an attempt of each task, but dead-letters a task
+only if that task was alone in the call. The error message may quote any of the tasks, so they store only the error's
+class. A *probe* is a task that is retried alone, to test whether an apparent outage is caused by poison tasks. The
+retry's ``max_batch`` is set by the first line that applies:
 
     the next attempt is the last                                            1
     the error is to be retried, and it is an outage (see ``CallHistory``)   no limit, or 1 for a probe
     otherwise                                                               half of this call
 
-Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time return together.
-Halves and probes return a little earlier, so that they do not restrict the batches of the others.
+Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time become ready
+together. Halved batches and probes become ready a little earlier, so that their ``max_batch`` does not limit the
+batches of the other tasks.
 """
 
 import asyncio
@@ -36,8 +38,10 @@ from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.shared_state import Limit
 
-_NO_CLAIM: Final = -1  # an overrun of this claim is charged to no task, and so counts as a crash
-_NAMED_JOBS: Final = 10  # in ``raftq_job_id`` of a log record
+# A claim count that matches no task. If a shared call overruns its timeout and the supervisor kills the worker, no
+# single task is blamed, and all count a crash.
+_NO_CLAIM: Final = -1
+_NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_job_id``
 
 
 class BatchCall:
@@ -49,17 +53,17 @@ class BatchCall:
 
     def __init__(self, services: WorkerServices, config: QueueConfig) -> None:
         self.contexts: list[Context] = []
-        """Those of the tasks, in the queue's order."""
+        """The context of each task, in the queue's order."""
         self.call: Callable[..., Any] = call_directly
-        """As ``HandlerChannel.call``."""
+        """Calls a function so that the worker can interrupt it, like ``HandlerChannel.call``."""
         self.left: dict[Context, object] = {}
         """The outcomes that :meth:`leave` has set."""
         self._services, self._config = services, config
         self._waiting: dict[Context, tuple[TaskRun, asyncio.Future[Any]]] = {}
-        self._interrupted: dict[Context, BaseException] = {}  # with the reasons
+        self._interrupted: dict[Context, BaseException] = {}  # the reason for each interrupted run
         self._work: asyncio.Future[Any] | None = None
         self._interruptible, self._attempt = InterruptibleCall(), AttemptThreads()
-        # Known when the call has ended.
+        # These fields are set when the call has ended.
         self._called: list[Context] = []
         self._has_raised = False
         self._is_outage: bool | None = None  # None until a failure of the call is recorded
@@ -151,7 +155,8 @@ class BatchCall:
         for context, outcome in zip(self._called, outcomes, strict=True):
             channel_of(context).was_stop_seen |= self._interruptible.was_caught
             self._end(context, outcome)
-        self._work = None  # it would keep an exception, and so the handler's variables, in a cycle
+        # Break the reference cycle that keeps an exception, and so the handler's variables, alive.
+        self._work = None
 
     def _end(self, context: Context, outcome: object) -> None:
         _, future = self._waiting.pop(context)
@@ -160,7 +165,7 @@ class BatchCall:
             return
         if isinstance(outcome, asyncio.CancelledError):
             future.cancel()
-        elif isinstance(outcome, StopIteration):  # which a future cannot hold
+        elif isinstance(outcome, StopIteration):  # ``Future.set_exception`` refuses this class
             future.set_exception(RuntimeError(f"the handler returned {outcome!r}"))
         elif isinstance(outcome, BaseException):
             future.set_exception(outcome)
@@ -170,7 +175,7 @@ class BatchCall:
     # --- retries ----------------------------------------------------------------------------------
 
     def adjusted(self, run: TaskRun, completion: Completion, has_timed_out: bool) -> Completion:
-        """Return what to commit instead of ``completion``, which the retry policy has chosen as for a single task."""
+        """Adapt ``completion``, which the retry policy has chosen for a single task, to the retry rules of a batch."""
         if completion.kind not in ("retried", "moved"):
             return completion
         context, attempts = run.lease.context, self._config.policy.attempts
@@ -185,7 +190,8 @@ class BatchCall:
             attempt, max_batch = max(attempts - 1, context.task.attempt), 1
         is_split = max_batch > 0 and len(self._called) > 1
         change = self._retry(context.task, completion, is_early=is_split)
-        # An error without the application's frames is raftq's own, and quotes no task.
+        # Hide the application's error message, which may quote another task of the batch. An error without application
+        # frames comes from raftq, and is safe to store.
         if is_shared and (error := completion.error) is not None and frames_of(error):
             err = f"{type(error).__name__}: its batch has failed; the worker's log has the message"
             change = replace(change, err=err)
@@ -213,14 +219,18 @@ class BatchCall:
             backoff = self._config.policy.backoff
             delay_ms = round(backoff.longest_s(task.attempt) * 1_000)
             due_ms = self._services.client.clock.time_ms() + delay_ms
-            # Instead of a random jitter, a retry comes early by up to half of it, to meet others.
+            # Instead of adding random jitter, round the due time down to a multiple of ``step_ms``, so that tasks that
+            # fail at about the same time are retried in one batch.
             step_ms = int(delay_ms * backoff.jitter / 2)
             delay_ms -= due_ms % max(1, step_ms) + (step_ms if is_early else 0)
         return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")
 
 
 def _for_several_groups(error: BaseException) -> BaseException:
-    """Return the outcome of each task of a call that had several groups, and has raised ``error``."""
+    """Return the outcome for the tasks of a call that spans several groups and has raised ``error``.
+
+    A snooze is refused unless it is for the whole queue, because it does not say which group is meant.
+    """
     snooze = only_error(error)
     if not isinstance(snooze, Snooze) or snooze.scope == "queue":
         return error

@@ -1,7 +1,7 @@
 """The exceptions that a handler raises to control the outcome of its task. ``docs/reference/workers.md`` lists them.
 
-The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflows raise them. ``only_error`` finds any of
-these exceptions inside an exception group.
+The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflows raise them. ``only_error`` finds any
+of these exceptions inside an exception group.
 """
 
 from typing import Final, Literal
@@ -9,7 +9,7 @@ from typing import Final, Literal
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
 
-_SCOPES: Final = ("job", "group", "queue")  # of a snooze, the narrowest first
+_SCOPES: Final = ("job", "group", "queue")  # the scopes of a snooze, narrowest first
 
 
 class RetryError(Exception):
@@ -59,10 +59,11 @@ class NoCompatibleCode(CannotContinue):
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure.
 
-    The job then waits behind those that are ready, unless the order is ``strict``, or ``delay`` is 0 and the worker is stopping.
-    With ``scope="group"``, its whole group waits with it in its queue, but at most a day, or until an operator resumes it.
-    ``scope="queue"`` holds back the whole queue. ``reason``, of which 200 bytes are kept, tells operators why.
-    In a workflow's step, it snoozes only that step, whatever its ``scope``.
+    The job then goes behind the ready jobs of its queue. It keeps its place if the order is ``strict``, or if ``delay``
+    is 0 and the worker is stopping.
+    With ``scope="group"``, its whole group waits with it in its queue, but at most a day, or until an operator resumes
+    it. ``scope="queue"`` holds back the whole queue. ``reason``, of which 200 bytes are kept, tells operators why. In a
+    workflow's step, it snoozes only that step, whatever its ``scope``.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class IncompatibleCode(Snooze):
 
     def __init__(self, err: str, delay_ms: int, job_header: dict[str, object]) -> None:
         super().__init__(0)
-        self.args = (err,)  # not the message of Snooze
+        self.args = (err,)  # replaces the message that ``Snooze`` has set
         self.delay_ms = delay_ms
         self.job_header = job_header
 
@@ -105,7 +106,7 @@ class FatalWorkerError(Exception):
 
 
 def errors_in(error: BaseException) -> list[BaseException]:
-    """Return the errors of an ``ExceptionGroup`` at any depth, or else the error itself. A subclass counts as one."""
+    """Flatten nested ``ExceptionGroup``s into a list. Other errors, including its subclasses, are not unpacked."""
     if type(error) is not ExceptionGroup:
         return [error]
     return [it for member in error.exceptions for it in errors_in(member)]

@@ -13,7 +13,8 @@ A claim cannot ask for a certain task, so the worker holds the suspect while it 
                                         waits for no suspect until that task has ended, and then twice as long, so that
                                         a suspect also gets its turn where all tasks are slow.
 
-If this takes long, a supervisor lets another process claim instead. Where it cannot start one, suspects are released.
+If a suspect pauses the claims for long, the supervisor starts another process to claim instead. If it cannot start a
+further process, the worker releases its suspects.
 """
 
 import asyncio
@@ -23,8 +24,9 @@ from typing import Final
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.slots import Slots
 
-MAX_WAIT_S: Final = 60.0  # how long the first suspect waits for the running tasks
-RETRY_DELAY_MS: Final = 10_000  # before a suspect that could not run alone can be claimed again
+MAX_WAIT_S: Final = 60.0  # the initial limit on a suspect's wait for the other running tasks
+# The delay before a suspect that could not run alone can be claimed again.
+RETRY_DELAY_MS: Final = 10_000
 
 _log = logging.getLogger("raftq.worker")
 
@@ -33,11 +35,12 @@ class Isolation:
     """Runs the suspects of one worker."""
 
     def __init__(self, slots: Slots, services: WorkerServices) -> None:
-        self.suspect: TaskRun | None = None  # the last one that has paused the claims
+        self.suspect: TaskRun | None = None  # the latest suspect for which claims were paused
         self._slots = slots
         self._services = services
         self._max_wait_s = MAX_WAIT_S
-        self._slow_runs: set[TaskRun] = set()  # those that have outlasted the last suspect's wait
+        # The runs that were still in progress when the last suspect's wait timed out.
+        self._slow_runs: set[TaskRun] = set()
 
     async def run_one_of(self, suspects: list[TaskRun]) -> None:
         """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
@@ -45,7 +48,7 @@ class Isolation:
             for run in suspects:
                 run.release_unstarted(RETRY_DELAY_MS)
             return
-        # The one with the fewest expired leases is the least likely to crash the process.
+        # Choose the suspect with the fewest expired leases, which is the least likely to crash the process.
         suspect, *others = sorted(suspects, key=lambda run: run.lease.task.expired_leases)
         for run in others:
             run.release_unstarted()
@@ -79,7 +82,8 @@ class Isolation:
             return False
         if suspect.is_suspect():
             await leases.write_expired_leases(lease, task.expired_leases)
-            lease.context.task = lease.task  # handlers take ``modified`` for their start time
+            # Update the handler's copy of the task, because handlers use ``task.modified`` as their start time.
+            lease.context.task = lease.task
         return True
 
     async def _wait_for_other_runs(self, suspect: TaskRun) -> bool:

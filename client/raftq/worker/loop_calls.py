@@ -18,7 +18,7 @@ def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
     async def run() -> Any:
         try:
             return await coroutine
-        except SystemExit as error:  # it would stop the event loop
+        except SystemExit as error:  # raised in a task, SystemExit would stop the event loop
             return error
 
     def start() -> None:
@@ -32,7 +32,8 @@ def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
             ended.set()
 
     try:
-        loop.call_soon_threadsafe(start)  # the interruption can come during this call
+        # This call is inside the ``try``, because the handler can be interrupted during it.
+        loop.call_soon_threadsafe(start)
         while not ended.wait(_POLL_S):
             pass
     finally:

@@ -44,9 +44,8 @@ async def retry_until_resolved(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                if key and not is_definitive(
-                    error
-                ):  # the error says nothing about the earlier attempt
+                # Unless this error is definitive, the outcome of the earlier attempt remains unknown.
+                if key and not is_definitive(error):
                     detail = f"it is not known whether the call was applied: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise

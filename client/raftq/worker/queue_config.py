@@ -9,26 +9,30 @@ from raftq.worker.calls.handlers import HandlerFunction
 from raftq.worker.logs.attempt_logs import Lines
 from raftq.worker.outcomes.retry_policy import RetryPolicy
 
-# How many failed calls one that works explains as poison. Bisecting a batch with one poison task needs one for each.
+# How many failed batches may be halved for each successful call. Bisecting a batch with one poison task takes one
+# failure per success.
 FAILURES_PER_SUCCESS: Final = 3
-FIRST_PROBES: Final = 16  # at the start of what looks like an outage, each failed batch sends one
-PROBE_INTERVAL_MS: Final = 1_000  # between further ones
+# A probe is one task of a failed batch that is retried alone. At the start of an apparent outage, this many failed
+# batches each send a probe.
+FIRST_PROBES: Final = 16
+PROBE_INTERVAL_MS: Final = 1_000  # the minimum time between later probes
 
 
 class CallHistory:
-    """Tells an outage from poison tasks, by the batch calls of one queue in one worker.
+    """Distinguishes an outage from poison tasks, by the outcomes of one worker's batch calls for one queue.
 
-    Halving a failed batch finds a poison task, but in an outage it would leave a backlog of single tasks. So only calls
-    that work earn the right to halve. Those of halves and probes add up, because many tasks may be poison.
+    Halving a failed batch finds a poison task, but during an outage it would split the backlog into single tasks. So
+    halvings have a budget, which each successful call resets. Successful calls of halves and probes add to the budget
+    instead, because many tasks may be poison.
     """
 
     def __init__(self) -> None:
         self._halvings = FAILURES_PER_SUCCESS
-        self._probes = 0  # since the last call that has returned
+        self._probes = 0  # the number of probes since the last successful call
         self._probed_ms = 0
 
     def add_success(self, was_restricted: bool) -> None:
-        """Record a call that has returned. ``was_restricted``: one of its tasks had a ``max_batch``."""
+        """Record a successful call. ``was_restricted`` says whether one of its tasks had a ``max_batch``."""
         self._halvings = FAILURES_PER_SUCCESS + (self._halvings if was_restricted else 0)
         self._probes = 0
 
@@ -39,7 +43,10 @@ class CallHistory:
         return is_outage
 
     def add_probe(self, now_ms: int) -> bool:
-        """Return whether to retry one task of a failed batch alone. If the failures are poison, it probably succeeds."""
+        """Return whether to retry one task of a failed batch alone, and if so, count that probe.
+
+        If poison tasks rather than an outage cause the failures, the probe probably succeeds.
+        """
         if self._probes >= FIRST_PROBES and 0 <= now_ms - self._probed_ms < PROBE_INTERVAL_MS:
             return False
         self._probes, self._probed_ms = self._probes + 1, now_ms
@@ -56,12 +63,15 @@ class QueueConfig:
     takes_batches: bool = False  # see :mod:`raftq.worker.batches`
     calls: CallHistory = field(default_factory=CallHistory)
     follows_changes: bool = False
-    """Whether a run continues after another client has changed its task, as that of a job does. Otherwise it is lost."""
+    """Whether a run continues after another client has changed its task. If False, the task counts as lost."""
     log_level: int | None = None
     """The lowest level of the log lines that are sent to the job history; None sends none."""
 
     def new_lines(self, *tasks: Task) -> Lines | None:
-        """Return the buffer for the log lines of one call, or None if they must not be stored with all its tasks."""
+        """Return the buffer for the log lines of one call, or None if they must not be stored.
+
+        Each task stores all lines, so the tasks must belong to one group, and have the history enabled.
+        """
         if self.log_level is None:
             return None
         for task in tasks:

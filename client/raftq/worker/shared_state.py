@@ -2,12 +2,12 @@
 
 A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from saying so.
 Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also marks its row
-while it executes, and so do the tasks that it creates. That tells the function that blocks the loop from its neighbours.
+while it executes, and so do the tasks that it creates. The mark shows which function blocks the loop.
 Nothing shows which function holds the GIL, so that is known only if the function is alone in its process.
 
 Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
-one, which knows the retry policies. If there is none, the leases expire. With the rows and the ``Login``, the supervisor
-renews the leases of a busy worker.
+worker, because only workers know the retry policies. If no worker is left, the leases expire. With the rows and the
+``Login``, the supervisor can also renew the leases of a worker that is too busy to do so.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ from msgspec import DecodeError, msgpack
 from raftq.model.tasks import Task
 from raftq.transport.credentials import Credentials
 
-# Four for each task of the largest worker; further functions and claims are not watched.
+# Four rows per task at the maximum concurrency. Further functions and claims are not watched.
 MAX_ROWS: Final = 4_096
-# The monotonic deadline or 0, whether the function runs outside the event loop's thread, and its ``Limit``.
+# A function's row: its monotonic deadline (0 if the row is free), whether it runs in a thread, and its ``Limit``.
 _ROW: Final = struct.Struct("d?247p")
 _CLAIM_ROW: Final = struct.Struct("?65pqqq")  # a ``Claim``; a free row has no id
 # Before the rows are a header of 32-bit numbers, the worker's ``Login``, and the ``Death`` of another worker.
@@ -65,7 +65,7 @@ class Claim(NamedTuple):
 
 
 class Login(NamedTuple):
-    """How a worker claims. Without ``urls``, its supervisor cannot renew its leases."""
+    """What a supervisor needs to renew a worker's leases. Without ``urls``, it cannot renew them."""
 
     claimant: str = ""
     lease_s: float = 0
@@ -84,14 +84,14 @@ class Death(NamedTuple):
 
 @dataclass(slots=True)
 class _Watch:
-    row: int  # 0 if it has none, or no longer
+    row: int  # the function's row; 0 if no row was free, or the function has ended
 
 
 _current_watch: Final = ContextVar[_Watch | None]("raftq_watch", default=None)
 
 
 class SharedState:
-    """The memory that one worker shares with its supervisor, in the file ``descriptor``; -1 for a single process."""
+    """The memory that a worker shares with its supervisor. It maps the file ``descriptor``, or is anonymous for -1."""
 
     def __init__(self, descriptor: int = -1) -> None:
         self._memory = memoryview(mmap.mmap(descriptor, SIZE_BYTES))
@@ -101,7 +101,7 @@ class SharedState:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the supervisor could start no further process if this one stopped claiming."""
+        """Whether the supervisor is at its process limit, and so cannot replace this worker if it stops claiming."""
         return bool(self._header[_IS_CROWDED])
 
     @is_crowded.setter
@@ -126,7 +126,7 @@ class SharedState:
         self._header[_SLOTS] = count
 
     def add_steps(self, count: int) -> None:
-        """Note that steps start, or with a negative count that they have ended. Several can share a workflow's slot."""
+        """Add ``count`` to the number of running steps; it is negative when steps end. Steps can share a slot."""
         self._header[_STEPS] += count
 
     def is_alone(self) -> bool:
@@ -134,7 +134,10 @@ class SharedState:
         return self._header[_SLOTS] <= 1 and self._header[_STEPS] <= 1
 
     def is_busy(self, now: float) -> bool:
-        """Return whether a silent worker keeps its leases, because its only function is a ``def`` within its timeout."""
+        """Return whether the worker runs only one function, which is a ``def`` within its timeout.
+
+        If such a worker is unresponsive, the supervisor renews its leases for it.
+        """
         if not (self.is_alone() and self.login.urls):
             return False
         rows = _ROW.iter_unpack(self._memory[_ROWS_AT:])
@@ -159,7 +162,7 @@ class SharedState:
 
     @property
     def login(self) -> Login:
-        """How this worker claims. It is set before the first claim."""
+        """The claimant name, lease length and connection details of this worker. Set before its first claim."""
         data = self._memory[_LOGIN_AT : _LOGIN_AT + self._header[_LOGIN_BYTES]]
         return msgpack.decode(data, type=Login) if data else Login()
 
@@ -183,7 +186,8 @@ class SharedState:
     def remove_claim(self, row: int) -> None:
         """Free a row from :meth:`add_claim`."""
         if row:
-            self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size + 1] = 0  # the length of the id
+            # Set the length of the task id to 0, which marks the row as free.
+            self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size + 1] = 0
             self._free_claim_rows.append(row)
 
     def claims(self) -> list[Claim]:
@@ -192,11 +196,11 @@ class SharedState:
         return [Claim(started, id_.decode(), *rest) for started, id_, *rest in rows if id_]
 
     def death(self, cause: str, overrun: Limit | None = None) -> Death:
-        """Return what this worker has left, after its end."""
+        """Return the record of this worker's death, with the claims that it has left behind."""
         return Death(cause, self.login.claimant, self.claims(), overrun)
 
     def give_death(self, deaths: list[Death]) -> None:
-        """Move the first death from a list to this worker, unless it has yet to take the last one."""
+        """Pop the first of ``deaths`` and pass it to this worker, unless the worker has not read the previous one."""
         if deaths and not self._header[_DEATH_BYTES]:
             data = msgpack.encode(deaths.pop(0))
             self._memory[_DEATH_AT : _DEATH_AT + len(data)] = data
@@ -211,7 +215,7 @@ class SharedState:
         return death
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Make the tasks that a coroutine starts on this loop count as part of it."""
+        """Install a task factory, so that the tasks that a watched coroutine creates mark that coroutine's row."""
 
         def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> Any:
             context = options.get("context")
@@ -228,7 +232,7 @@ class SharedState:
             return function(*args, **kwargs)
 
     def call_on_loop(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a workflow's body under a deadline, from the event loop's thread. It is a neighbour of its steps."""
+        """Call a workflow's body under a deadline, in the event loop. Meanwhile it counts as a running step."""
         self.add_steps(1)
         try:
             with self._watching(limit) as watch:

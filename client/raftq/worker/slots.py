@@ -30,7 +30,7 @@ class Slots:
         self._concurrency = concurrency
         self.runs: dict[TaskRun, _Slot] = {}
         self._slots: set[_Slot] = set()
-        self._not_started: deque[_Slot] = deque()  # those beyond ``concurrency``
+        self._not_started: deque[_Slot] = deque()  # the slots that exceed ``concurrency``
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
         self._shared: SharedState | None = None
 
@@ -97,7 +97,7 @@ class Slots:
             run.abandon()
 
     def notify(self) -> None:
-        """Wake those that wait for a change: a run is committing, has finished, or has a handler that does not stop."""
+        """Wake the callers of ``wait_for_change``, because a run is committing, has finished, or is stuck."""
         if self._change is not None:
             self._change.set()
             self._change = None

@@ -1,11 +1,11 @@
 """Write the output of a claim to its task's stream, in batches.
 
-An :class:`Output` is that of one attempt: of the job, or of a step. All outputs of a claim share a :class:`StreamWriter`,
-which has one request in flight, and begins one every ``BATCH_INTERVAL_S``. The first chunk, a full batch and the end of an
-attempt do not wait for that. The committer retries a request until its outcome is known.
+Each attempt of a job or of a step has an :class:`Output`. All outputs of a claim share a :class:`StreamWriter`, which
+has at most one request in flight, and sends one every ``BATCH_INTERVAL_S``. The first chunk, a full batch and the end
+of an attempt are sent without that delay. The committer retries a request until its outcome is known.
 
-If a batch is refused, its attempts fail and their later chunks are dropped. So an attempt that has succeeded has all of its
-output stored, and any other one a prefix of it.
+If a batch is refused, its attempts fail and their later chunks are dropped. So the stream has all output of a
+successful attempt, and a prefix of the output of any other attempt.
 
 Any thread can emit. The worker may interrupt such a thread at any point, so there is no lock: threads only append to a
 deque, and everything else runs in the event loop.
@@ -31,19 +31,19 @@ from raftq.worker.exceptions import Reject, Snooze
 
 BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
-MAX_BATCH_BYTES: Final = 256 * 1024  # and one more chunk
-# For room; then the attempt is given up, without counting a failure.
+MAX_BATCH_BYTES: Final = 256 * 1024  # a batch may exceed this size by one chunk
+# How long a batch is retried while the store is full. Then the attempt ends, without counting a failure.
 FULL_STORE_WAIT_S: Final = 10.0
-FULL_STORE_PAUSE: Final = "1m"  # before the next attempt
+FULL_STORE_PAUSE: Final = "1m"  # the delay before the next attempt in that case
 
-# ``Committer.submit_waiting``
+# The signature of ``Committer.submit_waiting``.
 Submit: TypeAlias = Callable[[Modification, Callable[[Exception | None], None], float], None]
 
 _log = logging.getLogger("raftq.worker")
 
 
 class Output:
-    """The output of one attempt. ``error`` says why some of it was not stored; the attempt must then fail with that."""
+    """The output of one attempt. If a chunk was not stored, ``error`` is set, and the attempt must fail with it."""
 
     def __init__(self, writer: "StreamWriter", step: str, mark: StreamMark = "") -> None:
         self.step, self.mark = step, mark
@@ -57,7 +57,7 @@ class Output:
         """Queue a chunk of JSON. Thread-safe, and does not block.
 
         Raises:
-            Reject: the stream could not keep all output of this attempt. That also bounds the queue.
+            Reject: the attempt's output exceeds the stream's size limit, which also bounds the queued chunks.
             Snooze: the store is full, or the worker has lost the task.
             MisuseError: the attempt has ended.
         """
@@ -72,13 +72,16 @@ class Output:
         self._writer.add(self, chunk)
 
     def close(self) -> "asyncio.Future[None] | None":
-        """Refuse further chunks. The first time, return a future for the end of the writes, unless there were none."""
+        """Refuse further chunks, and return a future that completes when the queued ones are stored or refused.
+
+        Return None if the output is unused or already closed.
+        """
         was_closed, self.is_closed = self.is_closed, True
         return self._writer.flush(self) if self.is_used and not was_closed else None
 
 
 class StreamWriter:
-    """Writes to the stream of a task, as it was claimed. Only :meth:`add` is thread-safe."""
+    """Writes to the stream of a task during one claim. Only :meth:`add` is thread-safe."""
 
     def __init__(
         self,
@@ -89,18 +92,19 @@ class StreamWriter:
         task: Task,
     ) -> None:
         self.watch = watch
-        """Is called at the first write. Someone is then likely to read along, so a cancellation must be noticed soon."""
+        """Called at the first write, to poll for a cancellation: someone who reads the stream may cancel the task."""
         self.own = Output(self, "")
         """The output of a job."""
         self.steps_with_output: set[str] = set()
-        """The steps whose next attempt is marked as a retry."""
+        """The steps that have emitted before. The output of their next attempt begins with a ``retry`` mark."""
         self._submit, self._clock, self._loop, self._task = submit, clock, loop, task
-        # A chunk, the mark of its output (None), or the future that waits for the items before it.
+        # The send queue. An item is a chunk, None for the mark of its output, or a future from ``flush``.
         self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
         self._offset = self._flushes = 0
         self._is_sending = self._is_busy = self._is_watched = False
         self._pause: asyncio.Future[None] | None = None
-        self._turn: asyncio.Future[None] | None = None  # for which ``write_with`` waits
+        # ``write_with`` awaits this future while a batch is in flight.
+        self._turn: asyncio.Future[None] | None = None
 
     def output(self, step: str) -> Output:
         """Return the output for a new attempt of a step."""
@@ -110,7 +114,7 @@ class StreamWriter:
         return output
 
     async def discard(self, steps: list[str]) -> Exception | None:
-        """Mark the output of ended steps as void. Return the error if that was not stored."""
+        """Write a ``discard`` mark for each of these ended steps. Return the error if a mark was not stored."""
         outputs = [Output(self, step, "discard") for step in steps]
         for output in outputs:
             self.add(output, None)
@@ -118,17 +122,20 @@ class StreamWriter:
         return next((output.error for output in outputs if output.error), None)
 
     def keep(self) -> Emit:
-        """Return the part of a job's commit with which its next run continues the output, which must be flushed."""
+        """Return a ``keep`` mark for the job's commit, so that its next run continues the output. Flush first."""
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
 
     def last_part(self, chunks: Sequence[Raw]) -> Emit:
-        """Return the part with which the commit that ends the claim stores chunks. All outputs must be flushed."""
+        """Return an ``Emit`` that stores ``chunks`` in the claim's final commit. Flush all outputs first."""
         return Emit(self._task.id, self._task.claims, self._offset, chunks)
 
     async def write_with(
         self, chunks: Sequence[Raw], commit: Callable[[Emit], Awaitable[Exception | None]]
     ) -> Exception | None:
-        """Store chunks in the caller's transaction, between two batches. ``commit`` sends it, and returns its refusal."""
+        """Store chunks in the caller's transaction, between two batches.
+
+        ``commit`` sends the transaction with the given ``Emit``, and returns its error or None.
+        """
         while self._is_sending:
             self._turn = self._loop.create_future()
             await self._turn
@@ -158,7 +165,7 @@ class StreamWriter:
         return flushed
 
     def forget_claim(self) -> None:
-        """Free the values of an ended claim. The cycle with ``own`` would keep them until a full garbage collection."""
+        """Drop the task's value after the claim. This writer is in a reference cycle, so it is not freed at once."""
         self._task, self.watch = structs.replace(self._task, value_json=UNSET), lambda _: None
 
     def _advance(self) -> None:
@@ -168,7 +175,8 @@ class StreamWriter:
             return
         if self._pause is not None:
             self._pause.cancel()
-        # Before the batch is taken, so that a thread whose chunk misses it calls this method again.
+        # Clear ``_is_busy`` before taking the batch, so that a thread whose chunk misses the batch schedules this
+        # method again.
         self._pause, self._is_busy = None, False
         if batch := self._take_batch():
             self._is_sending = self._is_busy = True
@@ -192,7 +200,8 @@ class StreamWriter:
                 self._flushes -= 1
                 if not item.done():
                     item.set_result(None)
-            # A thread can outlive its attempt, and its chunk must not follow the mark of the next one.
+            # Drop the chunks of an output that has failed or is flushed. A thread can outlive its attempt, and its
+            # chunks must not appear in the output of the next attempt.
             elif output.error is None and not (output.flushed and output.flushed.done()):
                 batch.setdefault(output, []).append(item)
                 count, size_bytes = count + 1, size_bytes + len(item or b"")
@@ -226,7 +235,8 @@ class StreamWriter:
             self._advance()
         else:
             turn.set_result(None)
-            self._loop.call_soon(self._advance)  # after the caller, who may be cancelled meanwhile
+            # Let ``write_with`` go first. Advance afterwards anyway, in case it is cancelled before it sends.
+            self._loop.call_soon(self._advance)
 
 
 def _failure_for(refusal: Exception) -> Exception:

@@ -44,13 +44,14 @@ from raftq.workflows.journal import NO_ROOM
 from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
-MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
-# Before a step that ``emit`` has stopped runs again, if it is shielded.
+MAX_RETRY_ERROR_CHARS: Final = 300  # the journal truncates a retried error to this length
+# The snooze that ``emit`` raises in a cancelled workflow. The step runs again after it only if the body shields the
+# step from the cancellation.
 CANCELLED_PAUSE: Final = "1m"
 
 
 class StepCall(NamedTuple):
-    """The action of a step's command."""
+    """How to call a step's function. This is the ``Command.action`` of a step."""
 
     call: Callable[[], Any]
     is_async: bool
@@ -65,7 +66,7 @@ class StepCall(NamedTuple):
         return isinstance(error, MisuseError) or self.config.is_final(error, failures)
 
 
-# With slots, Python 3.11 reports an assignment to an unknown attribute as a TypeError about super().
+# No ``slots=True``: with it, Python 3.11 reports assigning an unknown attribute as a confusing TypeError about super().
 @dataclass(frozen=True)
 class CurrentStep:
     """The running step, from :func:`current_step`."""
@@ -84,7 +85,7 @@ class CurrentStep:
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the step should stop: it has timed out or was cancelled, or its workflow's cancellation waits for it."""
+        """Whether the step should stop, because it has timed out, or it or its workflow was cancelled."""
         return self._is_cancelled()
 
     def emit(self, chunk: object) -> None:
@@ -95,7 +96,8 @@ class CurrentStep:
         If the body does not get the step's result, a ``discard`` event follows.
 
         Raises:
-            Snooze: also within a second of the workflow's cancellation, which ends the step. Not if it has an ``undo``.
+            Snooze: the workflow was cancelled, which ``emit`` notices within a second. This ends the step. A step with
+                an ``undo`` is not stopped in this way.
         """
         self._emit(chunk)
 
@@ -153,9 +155,9 @@ def name_of_attempt(command: Command) -> str:
 
 
 class Attempt:
-    """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
+    """One attempt of a step, which starts as soon as it is created.
 
-    Its output is stored before that.
+    When the function has ended or is abandoned, and its output is stored, ``on_end`` gets the outcome.
     A function that still runs ``STUCK_S`` after its interruption is reported to the worker as stuck.
     """
 
@@ -187,7 +189,8 @@ class Attempt:
         if command.row.undoes and self._lines and not self._lines.pinned:
             self._lines.pin()
         err = environment.context.task.err
-        if err.startswith(NO_ROOM) and name_of_attempt(command) in err:  # it has already run
+        if err.startswith(NO_ROOM) and name_of_attempt(command) in err:
+            # This attempt has run in an earlier claim, but a full store refused its result. Count it as failed.
             self._interrupt(RetryError(f"{NO_ROOM} {command.row.name}", delay=0))
         elif timeout_s := self._step.config.timeout_s:
             error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
@@ -197,16 +200,17 @@ class Attempt:
                 f"attempt {command.failures + 1} of step {command.number} has blocked its worker"
             )
             self._limit = Limit(task.id, task.claims, timeout_s, "step", which)
-            if which in task.err:  # it has already run, and a supervisor has killed its process
+            if which in task.err:
+                # This attempt has run in an earlier claim, until the supervisor killed the worker. Count a timeout.
                 self._interrupt(error)
 
     def stop(self) -> None:
-        """Interrupt the function. If it returns a result nevertheless, that counts."""
+        """Interrupt the function. If it returns a result nevertheless, the step succeeds."""
         self._is_stopped = True
         self._interrupt(FunctionStopped("the step was cancelled"))
 
     def abandon(self) -> None:
-        """End with the reason of the interruption, although the function is still stuck."""
+        """End the attempt with the error that interrupted it, without waiting for the stuck function."""
         assert self._interruption is not None
         if self._work is not None:
             self._end(self._event_for(self._interruption))
@@ -232,11 +236,14 @@ class Attempt:
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
         if shared := self._environment.services.shared:
             shared.add_steps(-1)
-        # Its context refers to this attempt, so the step's values would wait for the garbage collector.
+        # Break the reference cycle through the task's context, so that the step's values are freed at once.
         self._work = self._encoded = None
-        is_unstarted = work.cancelled()  # because ``_run`` catches everything
+        # ``_run`` catches every exception, so its task is cancelled only if it never started.
+        is_unstarted = work.cancelled()
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
-        del self._command  # with its result: timers and connections keep copies of that context
+        # Free the command and its result. Timers and connections that the step has created keep copies of its context,
+        # and so keep this attempt alive.
+        del self._command
 
     def _end(self, event: wire.Event) -> None:
         if self._timer is not None:
@@ -260,7 +267,8 @@ class Attempt:
 
     def _emit(self, chunk: object) -> None:
         if self.is_workflow_cancelled and not self._has_undo:
-            raise Snooze(CANCELLED_PAUSE)  # a step that awaits its retry holds up no cancellation
+            # End the attempt with a snooze, because a cancellation does not wait for a snoozed step.
+            raise Snooze(CANCELLED_PAUSE)
         self._output.emit(encode_chunk(chunk))
 
     async def _run(self) -> wire.Event:
@@ -301,9 +309,10 @@ class Attempt:
         return done
 
     def _encode_early(self, result: object) -> None:
-        """Encode a result inside the middlewares, so that its validators have their context.
+        """Encode a result inside the middlewares, so that its validators see the context that they have set up.
 
-        An error is raised only after them, because the step's work stands until its undo has run.
+        An encoding error is saved and raised after the middlewares, so that they do not roll back the step's work. That
+        is left to the step's undo.
         """
         if not (self._is_undoing or isawaitable(result)):
             try:
@@ -330,14 +339,15 @@ class Attempt:
 
     async def _check_size(self, size_bytes: int) -> None:
         """Raise ``TooLarge`` if the node would refuse a result."""
-        if size_bytes > wire.MAX_PAYLOAD_BYTES:  # every node takes a smaller one
+        if size_bytes > wire.MAX_PAYLOAD_BYTES:  # every node accepts results up to this size
             calls = calls_of(self._environment.services.client)
-            with suppress(asyncio.CancelledError):  # the function has ended, so its result counts
+            # Ignore a cancellation, because the function has already succeeded.
+            with suppress(asyncio.CancelledError):
                 await calls.learn_limits()
             check_size(size_bytes, calls.node_limits.value_bytes)
 
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
-        """Run the undo of a step whose result is only in memory, with the step's retries. Return its failure, if any."""
+        """Run the undo of a step whose result cannot be stored, with retries. Return why the undo failed, or ""."""
         failures, key = 0, f"{self._command.key}.undo"
         self._shared, self._is_undoing = None, True
         while True:
@@ -359,7 +369,7 @@ class Attempt:
             failures += 1
 
     async def _call_undo(self) -> None:
-        """Call ``_step`` with a timeout of its own, instead of that of the step that it undoes."""
+        """Call the undo in ``_step``. Its own timeout replaces the timeout of the original step."""
         self._call = None
         if self._timer is not None and self._interruption is None:
             self._timer.cancel()
@@ -385,7 +395,7 @@ class Attempt:
         return self._state
 
     def current_job(self) -> NoReturn:
-        """Refuse, because what a job does at its end, such as ``then``, would be lost in a step."""
+        """Raise MisuseError. A step has no final commit, so calls such as ``current_job().then`` would be lost."""
         raise MisuseError("a step has no current_job(): use current_step()")
 
     def current_jobs(self) -> NoReturn:
@@ -395,7 +405,10 @@ class Attempt:
         return [self.state()]
 
     async def _call_async(self, returned: Awaitable[Any] | None = None) -> Any:
-        """Await the step, or what a ``def`` such as ``lambda: fetch(url)`` has returned, which needs the middlewares too."""
+        """Await the step inside the middlewares.
+
+        ``returned`` is the awaitable that a ``def`` step, such as ``lambda: fetch(url)``, has returned.
+        """
         call = self._step.call if returned is None else lambda: returned
         if not self._environment.middlewares:
             return await call()
@@ -432,7 +445,8 @@ class Attempt:
         return await self._call_async(result)
 
     def _is_final(self, error: BaseException) -> bool:
-        if isinstance(self._interruption, TimeoutError):  # retried whatever ``retry_on`` says
+        # A timeout is retried even if it is not in ``retry_on``.
+        if isinstance(self._interruption, TimeoutError):
             return 0 < self._step.config.attempts <= self._failures + 1
         return self._step.is_final(error, self._failures)
 
@@ -461,9 +475,9 @@ class Attempt:
         return wire.Failed(self._command.number, store_error(error), was_undone=was_undone)
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
-        if self._on_end is not None:  # otherwise it was abandoned, and logged then
+        if self._on_end is not None:  # an abandoned attempt has already logged its failure
             task, command = self._environment.context.task, self._command
-            # Later, because a logging filter that raises must not keep the attempt from ending.
+            # Log in a callback, so that a logging filter that raises cannot keep the attempt from ending.
             self._loop.call_soon(
                 log_failed_step, task, command.row.name, error, command.failures + 1, pause_ms
             )

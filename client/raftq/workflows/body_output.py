@@ -1,9 +1,9 @@
-"""What a body has emitted with ``flow.emit``, and the stream does not have yet. Pure.
+"""Buffer the chunks from ``flow.emit`` until they are stored in the workflow's stream. Pure.
 
-Chunks are stored in the transaction of the next entry. So replay normally drops them, and a deploy can change them freely.
-But replay also runs code whose chunks no entry has stored: the other path after a requeue or a fork, a journal that was
-copied to a task with an empty stream, and the chunks that did not fit into an entry before a crash. So each entry has the
-digests of its chunks, and in these three cases replay keeps the chunks whose digests are missing.
+Chunks are stored in the transaction of the next entry. So replay normally drops them, and a deploy can change them
+freely. But replay also runs code whose chunks no entry has stored: the other path after a requeue or a fork, a journal
+that was copied to a task with an empty stream, and the chunks that did not fit into an entry before a crash. So each
+entry has the digests of its chunks, and in these three cases replay keeps the chunks whose digests are missing.
 """
 
 from collections import Counter
@@ -27,7 +27,7 @@ class BodyOutput:
     """The unstored chunks of one workflow, oldest first."""
 
     def __init__(self) -> None:
-        self._new: dict[int, Raw] = {}  # since the last entry
+        self._new: dict[int, Raw] = {}  # the chunks emitted since the last entry
         self._earlier: dict[int, Raw] = {}
         self._keys = count()
         self._unmatched = Counter[str]()  # stored digests that replay has not seen yet
@@ -66,7 +66,7 @@ class BodyOutput:
             self._earlier, self._new = dict(rest), {}
 
     def note_replayed(self, entry: JournalEntry, *, is_superseded: bool) -> None:
-        """Forget the chunks that the stream has, after the body has seen the events of an entry."""
+        """After replaying an entry, drop the re-emitted chunks that the stream already has."""
         new, self._new = self._new, {}
         if is_superseded or entry.has_more_output:
             self._earlier |= new
@@ -82,7 +82,7 @@ class BodyOutput:
 
 
 class MapProgress:
-    """Emits the counts of a ``flow.map`` to ``output``, if there is one. An entry stores only the latest."""
+    """Emits the progress of a ``flow.map`` to ``output``, if given. New counts replace those not yet stored."""
 
     def __init__(self, output: BodyOutput | None, name: str, total: int) -> None:
         self._output, self._name, self._total = output, name, total

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 
 class ChildCounts:
-    """Counts from the last moment at which the workflow had no child. ``unfinished`` yields the children it has now."""
+    """The counts since the workflow last had no children. ``unfinished`` yields its unfinished children."""
 
     def __init__(self, unfinished: Callable[[], Iterator[object]]) -> None:
         self.done = self.failed = 0
@@ -15,7 +15,7 @@ class ChildCounts:
         self._unfinished = unfinished
 
     def total(self) -> int:
-        """Return the number of children that have ended, have not, or are yet to begin."""
+        """Return the number of all children: ended, unfinished, and not yet started by a map."""
         return self.done + self.failed + self.unstarted + sum(1 for _ in self._unfinished())
 
     def add_end(self, *, has_succeeded: bool) -> None:

@@ -1,7 +1,8 @@
 """The tasks that a workflow inserts, and the events for their outcomes, which the cluster delivers to its inbox.
 
-A failed child has ended, and never runs again. A requeue of its parent *resumes* a child workflow by inserting a new task
-with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency keys.
+A failed child has ended, and never runs again. A requeue of its parent *resumes* a child workflow by inserting a new
+task with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency
+keys.
 """
 
 from contextlib import suppress
@@ -37,7 +38,7 @@ from raftq.workflows.values import to_raw
 
 
 def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
-    """Return the task of a command. Its id is random, because another client could take one that it can predict."""
+    """Return the insert for a child. Its id has a random part, so that no other client can take the id first."""
     call: ChildCall = command.action
     insert = with_inherited(never_duplicate(call.insert), call.function, parent)
     headers = {**job_state.app_headers(parent), **(insert.headers or {})}
@@ -52,7 +53,7 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
 
 
 def drop_validated(command: Command) -> bool:
-    """Let a child validate its arguments, as any producer's. Return whether it would not have done so."""
+    """Remove the ``validated`` mark from a child's arguments, and return whether they had it."""
     call: ChildCall = command.action
     header = call.insert.job_header or {}
     insert = replace(call.insert, job_header=job_state.without_fields(header, VALIDATED))
@@ -61,7 +62,10 @@ def drop_validated(command: Command) -> bool:
 
 
 def is_permanent(refusal: RaftqError) -> bool:
-    """Return whether a child itself is invalid. That excludes one for another shard, whose prefix an operator can move."""
+    """Return whether a child was refused as invalid, so that a retry cannot succeed.
+
+    A child in another shard does not count, because an operator can move its prefix.
+    """
     is_elsewhere = refusal.detail.startswith(CHILD_IN_OTHER_SHARD)
     return isinstance(refusal, InvalidRequest | TooLarge) and not is_elsewhere
 
@@ -69,9 +73,10 @@ def is_permanent(refusal: RaftqError) -> bool:
 async def key_takeover(
     client: AsyncClient, insert: Insert, machine: WorkflowMachine
 ) -> Change | None:
-    """Return the change that takes the key of ``insert`` from a kept child: a predecessor's, or one with a wrong result.
+    """Return a change that frees the key of ``insert``, if an obsolete finished child holds it; otherwise None.
 
-    It frees the key only if that task still has it, whereas the rule "replace" could hit a newer task.
+    A child is obsolete if this workflow is a fork of its parent, or has seen it fail. The change names that task,
+    whereas the key rule "replace" could hit a newer task.
     """
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
@@ -82,13 +87,14 @@ async def key_takeover(
 
 
 async def cancel(client: AsyncClient, command: Command) -> None:
-    """Cancel the task of an open command, unless it has an undo and has started. Its outcome then closes the command."""
+    """Cancel a child, unless it has an undo and has started. The command stays open until the outcome arrives."""
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
     if command.undo is None:
         await through_outages(client, partial(ref_of(child).cancel, client))
-    elif not command.resumes:  # which has started under another id
-        with suppress(DependencyError, PermissionDenied):  # as after a claim; then it is spared
+    elif not command.resumes:  # a resumed child counts as started
+        # If the change is refused, for example because a worker has just claimed the child, let it run.
+        with suppress(DependencyError, PermissionDenied):
             await through_outages(client, partial(_cancel_unclaimed, client, child.id))
 
 
@@ -99,10 +105,11 @@ async def _cancel_unclaimed(client: AsyncClient, id_: str) -> None:
 
 
 def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire.Event:
-    """Return the event for the outcome of the child of a command. Any program may have written its value.
+    """Convert a child's outcome from the inbox to a journal event. The outcome's value is untrusted.
 
-    The app's own workers check a result against its type hint. If it does not match here, one of the two has other
-    code, so the workflow must wait instead of compensating.
+    A result from another program fails the command if it does not match its type hint. The app's own workers have
+    already checked theirs, so a mismatch means that they run another release. The workflow then waits for compatible
+    code instead of compensating.
     """
     number = command.number
     function: JobDefinition = command.action.function

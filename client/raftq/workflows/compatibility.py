@@ -1,8 +1,8 @@
 """Decide whether code may continue a workflow. Pure.
 
 Besides its commands, an entry has metadata about what else the body did: its patches, the signals that it read or began
-to wait for, and how it ended. Replay derives the same metadata, and code that differs in it is incompatible. Otherwise a
-typo before a ``receive`` would look like a failure of the workflow, and its payment would be refunded.
+to wait for, and how it ended. Replay derives the same metadata, and code that differs in it is incompatible. Otherwise
+a typo before a ``receive`` would look like a failure of the workflow, and its payment would be refunded.
 
 A requeue or a fork *supersedes* the last entries before it, because the body is meant to take another path there. Their
 metadata does not count. The first entry after them has new metadata for all of them.
@@ -40,7 +40,10 @@ class CodeChanged(Exception):  # noqa: N818 - public name
 
 
 class Replay(NamedTuple):
-    """A journal's entries, and the indexes of those that are superseded, and of those in which each patch applies."""
+    """The entries to replay, and two sets of their indexes.
+
+    ``superseded`` entries were overridden by a requeue or a fork. In ``undecided`` entries, every patch applies.
+    """
 
     entries: list[JournalEntry]
     superseded: set[int]
@@ -77,14 +80,18 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
 
 
 def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
-    """A fork copies the events of a requeue, but no metadata of the entries after it."""
+    """Return whether a redo ends a range of superseded entries.
+
+    A requeue that a fork has copied does not, because the copies of the following entries lack their metadata.
+    """
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
 
 def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[int]:
-    """Let the code that has continued after superseded entries decide their patches. Return those for which none has.
+    """Give superseded entries the patches of the code that has continued the workflow after them.
 
-    A patch that a recorded command may depend on can be dropped, but not added.
+    Return the indexes of the entries that are still undecided, because no code has continued after them yet. A patch
+    that a recorded command may depend on can be dropped, but not added.
     """
     undecided, is_unused = set[int](), False
     confirmed: list[str] | None = None
@@ -109,7 +116,7 @@ def difference(
     *,
     asks_for_more: bool,
 ) -> str:
-    """Return how the replay of an entry differs from its metadata, as the rest of a sentence about the workflow; or ""."""
+    """Describe how the replay of an entry differs from its metadata, or return "". The text follows "the workflow"."""
     has_ended_early = replayed.outcome not in ("", recorded.outcome)
     for name in () if has_ended_early else recorded.patches:
         if name not in replayed.patches and name not in recorded.retired:
@@ -130,7 +137,7 @@ def _missed_signal(recorded: JournalEntry, replayed: JournalEntry) -> str:
 
 
 def is_started_job(task: Task) -> bool:
-    """Return whether a task has run as a job. As a workflow, it would repeat that work under other idempotency keys."""
+    """Return whether a task has already run as a plain job. Running it as a workflow would repeat that work."""
     if task.kind == "workflow":
         return False
     return (
@@ -146,7 +153,7 @@ def refuse_started_job(task: Task) -> None:
 
 
 def needs_no_code(entries: Sequence[JournalEntry]) -> bool:
-    """Return whether any worker can cancel a workflow: it has not started, or has failed and run all its undos."""
+    """Return whether a workflow can be cancelled without its code: it never started, or has failed and compensated."""
     if not any(isinstance(it, wire.Start) for entry in entries for it in entry.events):
         return True
     rows = [row for entry in entries for row in entry.commands]

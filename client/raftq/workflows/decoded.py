@@ -1,4 +1,4 @@
-"""What decoding a journal's values has decided, so that each replay gets the same ones. Pure.
+"""Record the outcome of validating a journal's values, so that each replay gets the same values. Pure.
 
 The journal has a producer's JSON as it was sent, and results with the classes of an older release. The outcome
 of their validation is stored in ``JournalEntry.decoded``, once for each release that has changed those classes, before
@@ -19,7 +19,7 @@ from raftq.jobs.serialization.hints import hint_of
 from raftq.wire.journal.entries import Done, Event
 from raftq.workflows.values import to_raw
 
-# Of an entry's items and events together. A larger item gets an entry without events.
+# The size limit for an entry's decoded items and events together. A larger item gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 600 * 1024
 _MARGIN_BYTES: Final = 256 * 1024  # what defaults and meta may add to a value of the largest size
 
@@ -31,7 +31,7 @@ class _ItemTooLarge(InvalidValue):
 
 
 class Decoded:
-    """The items of one journal."""
+    """The validation outcomes ("items") of one journal, both stored and not yet stored."""
 
     def __init__(self) -> None:
         self.unstored: _Items = {}
@@ -60,7 +60,10 @@ class Decoded:
         return not self.unstored or len(list(self._fitting(events))) == len(self.unstored)
 
     def _fitting(self, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
-        """The newest come first, because those of the entry's own events may not be valid any more after a crash."""
+        """Yield the keys of the unstored items that fit into an entry with these events.
+
+        The newest come first, so that an event is stored with its items: after a crash, its validation could fail.
+        """
         room_bytes = MAX_ENTRY_BYTES - len(msgspec.json.encode(events)) if self.unstored else 0
         for count, (key, text) in enumerate(reversed(self.unstored.items())):
             room_bytes -= len(msgspec.json.encode(key)) + len(text)
@@ -84,22 +87,24 @@ class OwnMemo(NamedTuple):
         return self._replace(prefix=self.prefix + prefix)
 
     def put(self, path: str, item: Any) -> None:
-        """Raise ``InvalidValue`` if no entry has room for the item, because a replay could get another value."""
+        """Add an item. Raise ``InvalidValue`` if it is too large to store, because replays depend on it."""
         path = self.prefix + path
         try:
             text = to_raw(item, sys.maxsize)
             size_bytes = len(to_raw(path, sys.maxsize)) + len(text)
-        except InvalidRequest:  # such as a default of infinity; each replay decodes it again
+        except InvalidRequest:
+            # The item is not valid JSON, for example with a default of infinity. So each replay validates it again.
             return
         if size_bytes > self.max_value_bytes + _MARGIN_BYTES:
             raise _ItemTooLarge(
-                f"{path[:100]} has {size_bytes} bytes once it is validated; the limit max_value_bytes is {self.max_value_bytes}"
+                f"{path[:100]} has {size_bytes} bytes once it is validated;"
+                f" the limit max_value_bytes is {self.max_value_bytes}"
             )
         self.decoded.unstored[self.owner, path] = text
 
 
 def check_validated_size(codec: Result, done: Done, max_value_bytes: int) -> None:
-    """Raise ``TooLarge`` if the workflow has to validate a result, and could not store the outcome."""
+    """Raise ``TooLarge`` if a result still needs validation, and the validated value is too large for the journal."""
     if (done.meta or {}).get("validated") or hint_of(codec.result_type).is_plain:
         return
     memo = OwnMemo(Decoded(), "", max_value_bytes)

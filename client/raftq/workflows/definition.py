@@ -61,7 +61,7 @@ _START_OPTIONS: Final = {"key", "delay_s", "priority", "group", "keep_ms", "expi
 
 
 class Workflow(JobFunction[P, R_co]):
-    """A workflow function. ``enqueue`` takes its arguments without the flow, and ``options`` is that of a job.
+    """A workflow function. ``enqueue`` takes its arguments without the flow, and ``options`` works as for a job.
 
     Args:
         app: the app of the function.
@@ -102,8 +102,9 @@ class Workflow(JobFunction[P, R_co]):
     def with_start(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]:
         """Return a handle for the ``key`` in :meth:`options`, which starts the workflow on demand. Sends no request.
 
-        Unless the key is in use, its ``send`` and ``update`` start the workflow with these arguments, in the transaction
-        that stores the signal. ``is_new`` then says whether the last one has. They also need the permission ``insert``.
+        Unless the key is in use, the handle's ``send`` and ``update`` start the workflow with these arguments, in the
+        transaction that stores the signal. ``is_new`` then says whether the last call has started it. These calls also
+        need the permission ``insert``.
 
         Raises:
             TypeError: there is no ``key``, an argument is a job, or you gave an option other than ``key``, ``delay``,
@@ -145,7 +146,7 @@ class Workflow(JobFunction[P, R_co]):
     ) -> WorkflowPage:
         """List the live and ended workflows of this function, the newest first; see :meth:`AsyncClient.workflows`.
 
-        ``job(id=…)`` returns the handle of one that is not ``archived``.
+        To get a handle for a listed workflow that is not ``archived``, call ``job(id=…)``.
         """
         filters = {"state": state, "key_prefix": key_prefix, "signal": signal}
         return bridge_of(self.app.client).run(
@@ -164,7 +165,7 @@ class WorkflowSpec(JobSpec):
 
     Args:
         workflow: the function.
-        as_job: a job function with its queue and its parameters but the flow, for the jobs among its arguments.
+        as_job: the workflow as a job function without the flow parameter. It decodes arguments that are jobs.
         timeout_ms: as for :class:`Workflow`.
     """
 
@@ -180,7 +181,10 @@ class WorkflowSpec(JobSpec):
         self._was_inspected = False
 
     def final_insert(self, insert: Insert) -> Insert:
-        """Return an insert that replaces no failed workflow, which may have to be requeued, unless it is a replacement."""
+        """Return the insert for a workflow. Unlike a failed job, a failed workflow keeps its key for a requeue.
+
+        Only ``replace=True`` replaces it.
+        """
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
         to_raw(insert.value, MAX_VALUE_BYTES)  # refuses arguments that no journal could store
@@ -220,8 +224,10 @@ class WorkflowSpec(JobSpec):
 
     def body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged or Reject."""
-        parents = deepcopy(start.parents)  # the body may change them before the event is stored
-        # A job may be read as several types, each with its own memo. Numbers, unlike names, survive a class's renaming.
+        # Copy the parents' results, because the body may change them before the start event is stored.
+        parents = deepcopy(start.parents)
+        # A job argument may be decoded as several types, each with its own memo. The types are numbered rather than
+        # named, so that the memos survive the renaming of a class.
         types: dict[str, dict[str, int]] = {}
 
         def decode(type_: Any, value: Any) -> Any:
@@ -285,7 +291,7 @@ class WorkflowSpec(JobSpec):
             machine = replayed(machine, entries)
             if not machine.has_started():
                 refuse_started_job(task)
-            # The jobs among the arguments may not have ended yet.
+            # Check that the arguments can be decoded, unless they include jobs, which may not have ended yet.
             if not machine.has_started() and job_state.JOBS not in task.job_header:
                 arguments = msgspec.Raw(msgspec.json.encode(task.value))
                 header = msgspec.Raw(msgspec.json.encode(task.job_header))

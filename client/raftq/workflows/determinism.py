@@ -60,14 +60,15 @@ def _calls_of(function: Any) -> Iterator[tuple[int, Any]]:
         definition: Any = ast.parse(textwrap.dedent("".join(lines))).body[0]
         captured = inspect.getclosurevars(function).nonlocals
     except (OSError, TypeError, SyntaxError, ValueError, IndexError, TokenError):
-        return  # it has no file, or a deploy has replaced that since the import
+        # The function has no source file, or a deploy has replaced the file since the import.
+        return
     code = function.__code__
     local = {*code.co_varnames, *code.co_cellvars}
     names = {k: v for k, v in {**function.__globals__, **captured}.items() if k not in local}
     nodes = list(getattr(definition, "body", ()))
     for node in nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            continue  # it may be a step
+            continue  # a nested function may be a step, which need not be deterministic
         nodes += ast.iter_child_nodes(node)
         if isinstance(node, ast.Call) and (callee := _resolve(node.func, names)) is not None:
             yield first_line + node.lineno - 1, callee

@@ -31,9 +31,9 @@ from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting
 from raftq.workflows.machine import WorkflowMachine
 
-REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
-MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
-# Before a replay finds out whether the code or a lock has changed.
+REFUSAL_PAUSE_MS: Final = 5_000  # the delay before refused children are inserted again
+MAX_SLEEP_MS: Final = 30 * DAY_MS  # even a workflow without a timer wakes after this time
+# How long a deadlocked workflow sleeps. It is then replayed, in case its code has changed or a lock was released.
 DEADLOCK_PAUSE_MS: Final = 60_000
 DEADLOCKED: Final = (
     "the workflow is deadlocked: it waits for no step, child, timer or signal,"
@@ -53,13 +53,14 @@ _FINAL_CHILD: Final = (
 class Endings:
     """Builds the commits for one claim of a task.
 
-    If an inbox message has come since the last read, the cluster wakes the task instead of suspending it, or refuses to end it.
+    If an inbox message has come since the last read, the cluster wakes the task instead of suspending it, or refuses to
+    end it.
     """
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal) -> None:
         self._function, self._task, self._journal = function, task, journal
         self.progress: bytes | None = None
-        """The progress to store, as JSON, once it has differed from that of the claimed task."""
+        """The progress to store, as JSON. None until it first differs from the progress of the claimed task."""
 
     def sleep(self, machine: WorkflowMachine, now_ms: int, refusal: str) -> Completion:
         """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
@@ -87,14 +88,17 @@ class Endings:
         return self._journal.completion(self._ending("released", change, " and ".join(awaited)))
 
     def _header_after(self, change: Change) -> Mapping[str, Any] | None:
-        """Return the header for a change, with the progress, and without the mark of a worker that has this as a job."""
+        """Return the job header to store with a change, or None to keep the current header.
+
+        This adds the progress, and clears the ``incompatible_since`` mark unless the workflow is still incompatible.
+        """
         header = change.job_header
         if header is None and change.reason_code != "incompatible":
             header = job_state.final_header(self._task)
         if self.progress is None:
             return header
         header = self._task.job_header if header is None else header
-        # A cancellation must fit into a full store.
+        # Leave out a large progress, so that even a full store accepts the cancellation.
         if change.cancel and len(self.progress) > MAX_PROGRESS_BYTES:
             return header
         return status.with_progress(header, self.progress)
@@ -115,7 +119,7 @@ class Endings:
         """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
         task, advice = self._task, self._advice_for_mismatch(error, machine)
         problem = self._problem("code_changed", str(error), now_ms)
-        # The claim that wrote the last entry may have ended without clearing the problem.
+        # Count from the last entry at the earliest: its worker had matching code, but may not have cleared the problem.
         problem.since = max(problem.since, machine.entries[-1].time if machine.entries else 0)
         if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
             err = truncate(
@@ -133,7 +137,7 @@ class Endings:
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
-            # They may be all that shows that it has run as a job.
+            # Keep the expired leases, which may be the only evidence that the task has run as a plain job.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )
@@ -171,12 +175,12 @@ class Endings:
         return self.cancelled(machine.cancel_reason or ON_REQUEST)
 
     def _fail(self, machine: WorkflowMachine, error: BaseException, now_ms: int) -> Completion:
-        """Dead-letter a workflow, which the cluster turns into an end if it is a child.
+        """Dead-letter a failed workflow. If it is a child, the cluster ends it instead.
 
         The last entry says what a requeue repeats.
         """
         task, failure = self._task, machine.failure(error)
-        # Failures are grouped by the start of their error, so it names the step, but none of its arguments.
+        # Begin the error with the step's name, without arguments, because failures are grouped by that beginning.
         step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
         code: ReasonCode = "failed"
@@ -205,15 +209,20 @@ class Endings:
         return self._journal.completion(self._ending("moved", change, error=error), [last])
 
     def _restart(self, machine: WorkflowMachine, call: Insert, now_ms: int) -> Completion:
-        """The progress stays until the next claim, because the sender of the last update may be about to read it."""
+        """Return the commit that restarts the workflow with the arguments of ``call`` and a new journal.
+
+        The progress stays until the next claim, because the sender of the last update may be about to read it.
+        """
         of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(self._task.job_header, *of_old_run)
         header |= call.job_header or {}
         change = self._task.change(
             delay=0, value=call.value, job_header=header, attempt=0, err="", status=wire.Waits()
         )
-        change = replace(change, snooze="job")  # or an endless loop of restarts would stay first
-        # Unread signals go into the journal. In the header, a client that may insert tasks could forge them.
+        # Go to the back of the queue, so that an endless loop of restarts cannot starve other workflows.
+        change = replace(change, snooze="job")
+        # Carry unread signals over in the new journal. They must not go into the job header, which any producer can
+        # forge.
         events, entries = machine.carried(), []
         while count := count_fitting(events):
             entries.append(wire.JournalEntry(now_ms, events[:count]))

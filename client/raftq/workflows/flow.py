@@ -55,8 +55,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` advises a restart
-LONG_BYTES: Final = 16 * 2**20  # and from this size of its results, signals and replies
+# ``is_long`` advises a restart at this many journal entries, or this many bytes of results, signals and replies.
+LONG_ENTRIES: Final = 500
+LONG_BYTES: Final = 16 * 2**20
 MAP_CONCURRENCY: Final = 100
 MAX_PROGRESS_BYTES: Final = 32 * 1024  # as JSON; enough for a draft that a person has to approve
 _SCALARS: Final = (str, int, float, bool, type(None))
@@ -65,7 +66,7 @@ _log = logging.getLogger("raftq.worker")
 
 
 class ChildCall(NamedTuple):
-    """The action of a command that inserts a task."""
+    """The ``Command.action`` of ``flow.child`` and ``flow.enqueue``: the task to insert."""
 
     function: JobFunction[..., Any]
     insert: Insert
@@ -83,7 +84,7 @@ NO_OPTIONS: Final = StepOptions()
 
 
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
-    """Also silent while ``finally`` blocks run because the workflow leaves its worker."""
+    """A logger that is silent during replay, and while the body unwinds because the workflow leaves its worker."""
 
     def __init__(self, name: str, machine: WorkflowMachine) -> None:
         super().__init__(logging.getLogger(name))
@@ -141,7 +142,8 @@ class BaseFlow:
                 could not be stored.
             MisuseError: ``undo`` is a workflow or a batch job.
         """
-        if undo is not None:  # now, because once it is needed, the work that it undoes is done
+        # Check the undo now. When it is needed, the step has already run, and an error would come too late.
+        if undo is not None:
             advice = "an undo is a step, so pass a function that enqueues it"
             values.codec_of(_check_step(undo, spec_of(self._workflow).config.pool, advice))
         given = {
@@ -161,8 +163,8 @@ class BaseFlow:
     def id(self) -> str:
         """The id of the workflow. A restart keeps it.
 
-        A fork has its own id from its first new step on. Before that, this is the original's, which the reused steps have
-        seen. For a link that should survive a fork, use :attr:`key`.
+        A fork has its own id from its first new step on. Before that step, this is the id of the original workflow,
+        which the reused steps have seen. For a link that should survive a fork, use :attr:`key`.
         """
         return self._machine.id
 
@@ -206,7 +208,7 @@ class BaseFlow:
             raise ValueError(
                 f"the progress has {len(text)} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        values.to_raw(encoded)  # refuses nesting that the task's value could not have
+        values.to_raw(encoded)  # raises if the progress is nested too deeply to be stored
         self._check_caller()
         self._machine.progress = text
 
@@ -245,16 +247,18 @@ class BaseFlow:
     def patched(self, name: str) -> bool:
         """Return False if the workflow passed this place before the code had this call, and otherwise True.
 
-        It also returns True if the journal matches only the new path, because a release has had that without this call.
-        Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the workflow.
+        It also returns True if the journal matches only the new path, because an earlier release made the change
+        without calling ``patched``.
+        Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the
+        workflow.
         """
         return self._machine.patched(name)
 
     def retire_patch(self, name: str) -> None:
         """Take the place of :meth:`patched` in code that has only the new path.
 
-        This code cannot continue workflows on the old path. You can delete the call when no unfinished workflow has called
-        ``patched(name)``. ``raftq check --against`` tells you when each of the two changes is safe.
+        This code cannot continue workflows on the old path. You can delete the call when no unfinished workflow has
+        called ``patched(name)``. ``raftq check --against`` tells you when each of the two changes is safe.
         """
         self._machine.retire_patch(name)
 
@@ -273,7 +277,7 @@ class BaseFlow:
         first, and no signal is read meanwhile. Start work that may take long with ``enqueue``.
         """
         _, insert = prepare(self._workflow, args, kwargs)
-        # Refuse large arguments. As in an insert, their header counts too.
+        # Refuse arguments that are too large. As in an insert, the job header counts towards the limit.
         header_bytes = len(encode_json(insert.job_header)) if insert.job_header else 0
         values.to_raw(insert.value, self._machine.max_value_bytes - header_bytes)
         raise Restart(insert)
@@ -294,7 +298,7 @@ class AsyncFlow(BaseFlow):
         check_replier: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(machine, workflow, options)
-        # If this flow acts for a ``def`` body, replies to updates come from that body's thread.
+        # For a ``def`` body, replies to updates come from the body's thread, so they need a different caller check.
         self._check_replier = check_replier
 
     @overload
@@ -376,10 +380,10 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[str]:
         """Enqueue a job or a workflow exactly once, without waiting for it to run. The future has its id.
 
-        It inherits, and checks its arguments, as a :meth:`child` does.
-        If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is replaced.
-        With an ``undo``, a key in use raises ``DependencyError`` instead: catch it where duplicates are expected.
-        If another group holds the key, the future raises ``InvalidRequest``, as does that of a child.
+        The job inherits ``group`` and ``priority``, and its arguments are checked, as for a :meth:`child`.
+        If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is
+        replaced. With an ``undo``, a key in use raises ``DependencyError`` instead: catch it where duplicates are
+        expected. If another group holds the key, the future raises ``InvalidRequest``, as does that of a child.
         """
         return self._insert("enqueue", function, args, kwargs, lambda id_, _meta, _memo: id_)
 
@@ -391,7 +395,8 @@ class AsyncFlow(BaseFlow):
         if ref_of(job).waits_for_key():
             raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
         shown = cast(dict[str, Any], insert.value)
-        # The node checks the size, because that limit can change between replays.
+        # Check only that the arguments are valid JSON. The size is left to the node, because its limit can change
+        # between replays.
         values.to_raw(shown, sys.maxsize)
         row = Row(
             kind,
@@ -544,20 +549,37 @@ class AsyncFlow(BaseFlow):
         return timer
 
     @overload
-    async def receive(self, name: Signal[T, Never], *, timeout: Duration | None = ...) -> T: ...  # type: ignore[overload-overlap] # noqa: ASYNC109
+    async def receive(  # type: ignore[overload-overlap]
+        self,
+        name: Signal[T, Never],
+        *,
+        timeout: Duration | None = ...,  # noqa: ASYNC109
+    ) -> T: ...
     @overload
-    async def receive(self, name: Signal[T, R], *, timeout: Duration | None = ...) -> UpdateRequest[T, R]: ...  # noqa: ASYNC109 # fmt: skip
+    async def receive(
+        self,
+        name: Signal[T, R],
+        *,
+        timeout: Duration | None = ...,  # noqa: ASYNC109
+    ) -> UpdateRequest[T, R]: ...
     @overload
     async def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...  # noqa: ASYNC109
     @overload
-    async def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = ...) -> Any: ...  # noqa: ASYNC109 # fmt: skip
-    async def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - public API
+    async def receive(
+        self,
+        name: str,
+        type_: Any = ...,
+        *,
+        timeout: Duration | None = ...,  # noqa: ASYNC109
+    ) -> Any: ...
+    async def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109
         """Wait for the oldest unread signal with this name, and return its value as ``type_``.
 
-        A :class:`~raftq.Signal` has both. If it has a ``reply``, you get an :class:`~raftq.UpdateRequest`.
-        A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the workflow.
-        If it was sent with a typed ``Signal`` and is no update, it first waits up to a day for a worker with compatible
-        code, unless this call times out, is cancelled or gets another signal.
+        A :class:`~raftq.Signal` gives both the name and the type. If it has a ``reply``, you get an
+        :class:`~raftq.UpdateRequest`.
+        A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the
+        workflow. If it was sent with a typed ``Signal`` and is no update, it first waits up to a day for a worker with
+        compatible code, unless this call times out, is cancelled or gets another signal.
 
         Raises:
             TimeoutError: no such signal was sent in time. A later one stays unread.
@@ -571,7 +593,7 @@ class AsyncFlow(BaseFlow):
         *names: str | Signal[Any, Any],
         timeout: Duration | None = None,  # noqa: ASYNC109 - public API
     ) -> tuple[str, Any]:
-        """Wait for the oldest unread signal of these, and return its name and what :meth:`receive` would.
+        """Wait for the oldest unread signal with one of these names. Return its name and value, as in :meth:`receive`.
 
         Raises:
             TimeoutError: no such signal was sent in time.
@@ -591,7 +613,7 @@ class AsyncFlow(BaseFlow):
         received = await self._next_signal(signals, timeout)
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
-            # In a race, a buffered signal counts from its arrival.
+            # If this receive races other futures, treat it as having ended when its signal arrived.
             machine.receiving_tasks[task], task.ended_in = received, received.arrival
         signal, value = (
             next(it for it in signals if it.name == received.signal.name),
@@ -608,7 +630,10 @@ class AsyncFlow(BaseFlow):
         signals: list[Signal[Any, Any]],
         timeout: Duration | None,  # noqa: ASYNC109 - a durable timer
     ) -> TakenSignal:
-        """Even a timeout of 0 is a timer, which fires only after older inbox messages."""
+        """Wait for the oldest unread signal among ``signals``, and take it. Raise TimeoutError after ``timeout``.
+
+        Even a timeout of 0 uses a timer, so that signals that are already in the inbox are delivered first.
+        """
         types = {signal.name: types_of(signal).value for signal in signals}
         may_wait = [signal.name for signal in signals if not types_of(signal).is_update]
         machine, names, deadline = self._machine, tuple(types), None
@@ -642,7 +667,7 @@ class AsyncFlow(BaseFlow):
         machine, purpose = self._machine, SIGNAL_TIMEOUT + names[0]
         if timeout is not None:
             return machine.timer(self._time_after(timeout), purpose)
-        # An earlier release may have had a timeout, which may have expired.
+        # During replay, use a placeholder, because an earlier release may have had a timeout here that has expired.
         return machine.placeholder(purpose) if machine.is_replaying else None
 
 
@@ -671,12 +696,12 @@ def _copy_of(value: Any) -> Any:
 
 
 def _warn_if_changed(row: Row, shown: dict[str, Any], objects: list[object]) -> None:
-    with suppress(RuntimeError):  # another thread is changing them
+    with suppress(RuntimeError):  # another thread is changing the objects
         if values.digest_of(shown, objects) != row.digest:
             _warn_about_change(row.name)
 
 
-@lru_cache(1_000)  # once for each function
+@lru_cache(1_000)  # so that each step function is warned about only once
 def _warn_about_change(step: str) -> None:
     _log.warning(
         "an object that the step %s shares with its workflow has changed since the call,"
@@ -691,7 +716,7 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
 
 
 def _check_step(function: Any, pool: str, advice: str = "") -> Any:
-    """Return the plain function of a step. Raise if a workflow in the worker pool ``pool`` cannot call it as one."""
+    """Return the plain function of a step. Raise if a workflow in the pool ``pool`` cannot run it as a step."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, JobFunction):

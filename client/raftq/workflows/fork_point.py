@@ -1,7 +1,8 @@
-"""The part of a fork's replay in which the body stops repeating the original's decisions. Pure.
+"""Find the *fork point*: the moment in a fork's replay when the body stops repeating the original's decisions. Pure.
 
-It begins when the body has asked for the last command that the fork reuses, and has given the last answer that it keeps.
-That may be in the middle of an entry. It ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.journal.forks` has the journal.
+The body passes the fork point when it has asked for the last command that the fork reuses, and has given the last
+answer to an update that the fork keeps. That may be in the middle of an entry. The patches from there up to the event
+``Forked`` are recorded in that event's entry. :mod:`raftq.wire.journal.forks` builds the fork's journal.
 """
 
 from collections import Counter
@@ -12,13 +13,13 @@ from raftq.wire.journal.entries import Forked, JournalEntry, Row
 from raftq.wire.journal.forks import answered_in
 from raftq.workflows.matching import C, is_optional
 
-_ANSWER: Final = "answer"  # beside the kinds of commands
+_ANSWER: Final = "answer"  # the kind under which answers to updates are counted, like commands
 
 
 class ForkPoint(Generic[C]):
-    """At the fork point, calls ``on_pass`` with its entry. ``pending`` returns the commands not yet recorded.
+    """Tracks the fork point during a replay, and calls ``on_pass`` with its entry when the body passes it.
 
-    ``is_answered`` takes the number of an update.
+    ``pending`` returns the commands not yet recorded. ``is_answered`` takes the number of an update.
     """
 
     def __init__(
@@ -32,21 +33,23 @@ class ForkPoint(Generic[C]):
         self.asked: list[C] = []
         """The commands that were pending at the fork point, if that is in the current entry."""
         self._on_pass, self._pending, self._is_answered = on_pass, pending, is_answered
-        self._entries: Sequence[
-            JournalEntry
-        ] = ()  # the rest of the journal, while the fork point is ahead
-        self._missing = Counter[tuple[str, str]]()  # by kind and name, which no safe change alters
+        # The rest of the journal while the fork point is ahead, and otherwise empty.
+        self._entries: Sequence[JournalEntry] = ()
+        # The commands and answers that are still to come before the fork point. They are counted by kind and name,
+        # which no compatible code change alters.
+        self._missing = Counter[tuple[str, str]]()
         self._recorded_patches: list[str] | None = None
 
     def look_in(self, entries: Sequence[JournalEntry], index: int) -> None:
-        """Call this before an entry of the journal is replayed."""
+        """Start to watch for the fork point if it is in ``entries[index]``. Call this before each entry's replay."""
         self.asked = []
         if entries[index].fork:
             self._expect(entries[index:])
 
     def _expect(self, entries: Sequence[JournalEntry]) -> None:
         self._entries = entries
-        if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
+        # If an earlier fork point still awaits its ``Forked``, ``leave`` calls this method again then.
+        if entries and not self.is_passed:
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)
             answers = [it for it in answered_in(entries[0]) if not self._is_answered(it)]
@@ -80,6 +83,6 @@ class ForkPoint(Generic[C]):
         return self._recorded_patches is None or name in self._recorded_patches
 
     def leave(self) -> None:
-        """End this part."""
+        """Handle the event ``Forked``, and watch for the next fork point, if there is one."""
         self.is_passed = False
         self._expect(self._entries)

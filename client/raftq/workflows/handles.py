@@ -71,8 +71,8 @@ class WorkflowHandle(Job[R_co]):
     ) -> bool:
         """Send a signal. Return False if the workflow has ended or failed, or does not exist.
 
-        Signals are buffered until the body receives them, in the order in which they were sent. So without ``wait``, True
-        means only that the signal is stored.
+        Signals are buffered until the body receives them, in the order in which they were sent. So without ``wait``,
+        True means only that the signal is stored.
 
         Args:
             name: the name or the :class:`~raftq.Signal` that the body passes to ``flow.receive``.
@@ -122,7 +122,8 @@ class WorkflowHandle(Job[R_co]):
             UpdateRejected: the body has called ``reject``.
             SignalDropped: the body will never receive this value: the workflow has ended, had already failed or does
                 not exist.
-            SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can be.
+            SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can
+                be.
             UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
                 discarded the request. Or the reply is no longer kept.
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
@@ -155,7 +156,10 @@ class WorkflowHandle(Job[R_co]):
         by: str,
         wait: Duration | None,
     ) -> DeliveryReply:
-        """With ``wait``, raise unless it has succeeded. Without, raise ``NotFound`` if there is no workflow."""
+        """Send a signal or an update, and return the node's reply.
+
+        With ``wait``, raise unless the body has consumed it. Without ``wait``, a missing workflow raises ``NotFound``.
+        """
         name = signal.name
         if not all(isinstance(text, str) for text in (name, id_, by)):
             raise TypeError("the name of a signal, its id and by= are strings")
@@ -174,7 +178,8 @@ class WorkflowHandle(Job[R_co]):
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())
-        # In a test, neither a worker nor the clock runs while the sender waits.
+        # In a test, neither a worker nor the clock runs while the sender waits. So send the signal, run the workflow
+        # here, and then ask for the outcome.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
             start = self._start()
@@ -199,7 +204,7 @@ class WorkflowHandle(Job[R_co]):
         return reply
 
     def _start(self) -> WorkflowStart | None:
-        """Return the ``start`` of a signal."""
+        """For a handle from ``with_start``, return the workflow that a signal should start. Otherwise return None."""
         if (insert := self._ref.start) is None:
             return None
         return WorkflowStart(
@@ -210,7 +215,8 @@ class WorkflowHandle(Job[R_co]):
             priority=insert.priority,
             group=insert.group,
             keep_ms=UNSET if insert.keep is None else duration_ms(insert.keep),
-            expires_ms=duration_ms(insert.expires or 0),  # without it, the record would decide
+            # Send even 0 ("never"), because the node would otherwise use the value in the function's record.
+            expires_ms=duration_ms(insert.expires or 0),
         )
 
     async def _cancel(self, client: AsyncClient) -> bool:
@@ -228,8 +234,8 @@ class WorkflowHandle(Job[R_co]):
         is still running is not changed.
 
         Raises:
-            InvalidRequest: the workflow has ended, was forked, has timed out, or has run its cleanup, such as an undo; or
-                its failed child cannot be resumed. The message shows the ``raftq fork`` command to use instead.
+            InvalidRequest: the workflow has ended, was forked, has timed out, or has run its cleanup, such as an undo;
+                or its failed child cannot be resumed. The message shows the ``raftq fork`` command to use instead.
             JobNotFound: the workflow is no longer kept.
         """
         await super()._requeue(client)
@@ -254,17 +260,21 @@ class WorkflowHandle(Job[R_co]):
     async def _fork(self, client: AsyncClient, step: int | None = None) -> "WorkflowHandle[R_co]":
         """Start a successor that reuses the steps before ``step``, and runs that step and all later ones again.
 
-        ``read().steps`` has the numbers. By default, it continues where this workflow has failed or was cancelled, or
-        at the first step that was undone. It takes over the key and the undos of the steps that it reuses. From there
-        on, it has new idempotency keys, new random values and today's patches, and needs the signals again that this
-        workflow has read or dropped. It keeps the answers to updates from before that step. It starts at once, even if this workflow was delayed. Today's timeout begins, and other timers
-        keep the time that they had left. A dead-lettered original becomes cancelled.
+        ``read().steps`` has the step numbers. By default, the fork continues where this workflow has failed or was
+        cancelled, or at the first step that was undone. It takes over the key, the undos of the reused steps, and the
+        answers to updates from before ``step``.
+
+        From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code. It
+        needs the signals again that this workflow has read or dropped since then. It starts at once, even if this
+        workflow was delayed. The current code's timeout starts anew, and other timers keep the time that they had left.
+        A dead-lettered original becomes cancelled.
 
         Raises:
-            ValueError: the workflow is running and matches its code, was already forked, or has lost its key to a newer one; a requeue must
-                first retry an undo; it is the child of a workflow that has failed, or was cancelled or forked; ``step`` is
-                not given, and it only lacks compatible code, or the fork could repeat a step that has succeeded and was not
-                compensated, or contradict an answer; or there is no such step, or an earlier one cannot be reused.
+            ValueError: the workflow is running and matches its code, was already forked, or has lost its key to a newer
+                one; a requeue must first retry an undo; it is the child of a workflow that has failed, or was cancelled
+                or forked; ``step`` is not given, and it only lacks compatible code, or the fork could repeat a step
+                that has succeeded and was not compensated, or contradict an answer; or there is no such step, or an
+                earlier one cannot be reused.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)
@@ -279,7 +289,7 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        # If a validator refuses its arguments, no release is to blame.
+        # ``Reject`` means that a validator refuses the arguments, which is not an incompatibility of the code.
         with suppress(Reject):
             cast(Replayable, spec_of(self.function)).check_journal(entries, task)
 

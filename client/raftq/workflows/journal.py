@@ -29,12 +29,15 @@ from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
-# And one more event; a node allows an entry 1 MiB beyond a value.
+# The size limit for an entry's events, which the last event may exceed. A node accepts an entry of up to 1 MiB more
+# than the largest value.
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
-FULL_STORE_WAIT_S: Final = 10.0  # for room for an entry; then the workflow leaves the worker
-FULL_STORE_PAUSE: Final = "1m"  # before the steps of that entry run again
+# How long an append is retried while the store is full. Then the worker releases the workflow.
+FULL_STORE_WAIT_S: Final = 10.0
+FULL_STORE_PAUSE: Final = "1m"  # the delay before the steps of a refused entry run again
 NO_ROOM: Final = "the store had no room for the result of"
-MAX_NAMED_RESULTS: Final = 10  # a full store takes only a short error
+# The maximum number of steps that the ``NO_ROOM`` error names, because a full store accepts only a short error.
+MAX_NAMED_RESULTS: Final = 10
 
 _log = logging.getLogger("raftq.worker")
 
@@ -59,7 +62,7 @@ async def read_journal(client: AsyncClient, id_: str) -> list[wire.JournalEntry]
 
 
 async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.JournalEntry]:
-    """Return the journal of a child of ``function``. It is empty if another task has taken the id, even during the read."""
+    """Return the journal of an ended child of ``function``, or [] if it is gone or another task has taken its id."""
 
     async def versions() -> list[tuple[int, int]]:
         tasks = await client.tasks(id=id_, omit_values=True)
@@ -82,19 +85,23 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
 
 
 class Draft(NamedTuple):
-    """An entry, how many records of the inbox it takes, its children, the changes that free their keys, and their journals."""
+    """An entry to append, with everything that is stored in the same transaction.
+
+    ``message_count`` is the number of inbox messages that it consumes. ``inserts`` are its children, ``changes`` free
+    their keys, and ``appends`` are the journals of resumed children.
+    """
 
     entry: wire.JournalEntry
     message_count: int = 0
     inserts: Sequence[Insert] = ()
     changes: Sequence[Change] = ()
     appends: Sequence[Append] = ()
-    job_header: dict[str, Any] | None = None  # a new one for the task, with its progress
-    chunks: Sequence[Raw] = ()  # of the body, for the stream
+    job_header: dict[str, Any] | None = None  # the task's new header, with its progress
+    chunks: Sequence[Raw] = ()  # the chunks from ``flow.emit``
 
 
 class Bookmark(NamedTuple):
-    """The last entry of the journal ``run``, with its position, and the size of the journal up to its end."""
+    """The position and text of the last entry of the journal named ``run``, and the journal's size at that point."""
 
     run: str
     position: int
@@ -117,9 +124,9 @@ class Journal:
         self.unread = 0
         """How many records the inbox had at the last read, less those that entries have taken since."""
         self.only_signals: tuple[str, ...] | None = None
-        """That of the next appends."""
+        """The ``Append.only_signals`` of the next appends, which limits the signals that the node accepts."""
         self.has_stream = False  # whether an earlier claim has emitted
-        self.last_status = wire.Waits()  # at the claim
+        self.last_status = wire.Waits()  # the status that was stored before this claim
         self.unstored_attempts: dict[int, str] = {}
         """By step, the names of the attempts that count as failed if the store refuses their results."""
         self._services = services
@@ -138,7 +145,7 @@ class Journal:
     async def read_since(
         self, mark: Bookmark
     ) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
-        """Like :meth:`read`, but begin with the marked entry. Return None if the journal does not have that one."""
+        """Like :meth:`read`, but begin at the bookmarked entry. Return None if the journal no longer has that entry."""
         texts, messages = await self._read_from(mark.position)
         if self.run != mark.run or not texts or bytes(texts[0]) != mark.text:
             return None
@@ -175,7 +182,7 @@ class Journal:
         return texts, logs.inbox.records
 
     def step_in_stream(self, number: int) -> str:
-        """Return how the stream names a step. It outlives a restart, after which the numbers begin again."""
+        """Return a step's name in the stream. After a restart, it has a prefix, because step numbers begin again."""
         return f"{self._start}.{number}" if self._start else str(number)
 
     async def read_inbox(self) -> list[LogRecord]:
@@ -211,7 +218,8 @@ class Journal:
         """Store an entry, delete the inbox messages that it takes, and insert its children, atomically.
 
         Raises:
-            RaftqError: the node has refused the request. Only without children is a full store waited for.
+            RaftqError: the node has refused the request. If the store is full, an entry with children fails at once,
+                and any other entry is retried first.
         """
         text = Raw(msgspec.json.encode(draft.entry))
         parts = self._parts(draft, text)
@@ -238,7 +246,11 @@ class Journal:
                 self.unstored_attempts.pop(event.number, None)
 
     async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
-        """If only the progress does not fit, the entry is stored without it, unless a reply vouches for it."""
+        """Commit an entry with the task's new progress, if any. Return the error, or None.
+
+        If the progress does not fit into the store, commit the entry alone, unless it has a reply to an update: the
+        sender is promised the progress with the reply.
+        """
         error: Exception | None = None
 
         async def commit_with(own: Change) -> Exception | None:
@@ -280,7 +292,8 @@ class Journal:
     def _pause_for(self, error: Overloaded) -> Snooze:
         text = "task %s of %s is released for %s, and then repeats what it could not store: %s"
         _log.warning(text, self._task.id, self._task.queue, FULL_STORE_PAUSE, error)
-        # The machine is ahead of the journal, so only the next claim can record these failures.
+        # The machine is ahead of the journal, and is discarded. So name the refused attempts in the task's error, from
+        # which the next claim records them as failed.
         if names := list(self.unstored_attempts.values())[:MAX_NAMED_RESULTS]:
             return ResultsRefused(f"{NO_ROOM} {', '.join(names)}", FULL_STORE_PAUSE)
         return Snooze(FULL_STORE_PAUSE)
@@ -303,7 +316,7 @@ class Journal:
         *,
         is_restart: bool = False,
     ) -> Completion:
-        """Add the deferred entry and ``entries`` to the commit that ends the claim. A restart first empties the journal."""
+        """Add the deferred entry and ``entries`` to the claim's final commit. A restart also drops the old journal."""
         task = self._task
         parts = Modification() if self._deferred is None else self._parts(self._deferred[0])
         if self._deferred is not None and (chunks := self._deferred[0].chunks):
@@ -325,9 +338,12 @@ class Journal:
             is_cancelled = bool(ending.modification.changes[0].cancel)
             has_results = any(isinstance(it, wire.Done) for it in draft.entry.events)
             if isinstance(error, Overloaded) and is_cancelled and not has_results:
-                return self.completion(ending)  # a cancellation needs no space
+                # Send the cancellation without the entry, so that the full store accepts it.
+                return self.completion(ending)
             if isinstance(error, DependencyError) and ending.kind != "released":
-                self.only_signals = ()  # or steady traffic would refuse the end each time
+                # Refuse further signals. Otherwise a steady stream of them would make each attempt to end the workflow
+                # fail.
+                self.only_signals = ()
             await self.append(draft)
         elif isinstance(error, Overloaded):
             raise self._pause_for(error)

@@ -2,8 +2,8 @@
 
 It has no selector and no clock: it runs callbacks in order, and leaves timers to the journal. On such a loop, asyncio's
 own tasks, locks and timeouts are deterministic, except where they iterate over sets. So its futures are hashed by
-their order of creation instead of their address. They also know the order in which they have ended, which decides a race
-that the body examines later.
+their order of creation instead of their address. They also know the order in which they have ended, which decides a
+race that the body examines later.
 """
 
 import asyncio
@@ -22,10 +22,13 @@ from weakref import WeakKeyDictionary
 from raftq.errors import MisuseError
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 
-MAX_CALLBACKS: Final = 1_000_000  # after one event; more means that the body never waits
-MAX_TIME_S: Final = 1e11  # of a timer; libraries ask for infinity
-_CLOSE_TRIES: Final = 10  # a coroutine can await again while it is closed, as ``TaskGroup`` does
-_AS_COMPLETED: Final = ("as_completed", "_AsCompleted")  # its frames before and from Python 3.13
+# The maximum number of callbacks after one event. More means that the body loops without waiting.
+MAX_CALLBACKS: Final = 1_000_000
+MAX_TIME_S: Final = 1e11  # the latest time of a timer, because some libraries pass infinity
+# How often to try to close a coroutine, which can await again while it is being closed, as ``TaskGroup`` does.
+_CLOSE_TRIES: Final = 10
+# The names of the stack frames of ``asyncio.as_completed``, before and since Python 3.13.
+_AS_COMPLETED: Final = ("as_completed", "_AsCompleted")
 _AS_COMPLETED_DEPTH: Final = 4
 _END_OF_SLEEP: Final = "_set_result_unless_cancelled"  # the callback of ``asyncio.sleep``
 
@@ -35,15 +38,16 @@ _log = logging.getLogger("raftq.worker")
 class _Unwind(BaseException):
     """Replaces GeneratorExit in a body that uses async generators.
 
-    Before Python 3.13, GeneratorExit does not reach into one. And one that gets it may just return, so its consumer goes on.
+    Before Python 3.13, GeneratorExit is not raised inside an awaited async generator. A generator that does get it may
+    simply return, and the code that iterates over it would then keep running.
     """
 
 
 class _Ordered(asyncio.Future[Any]):
-    """What makes futures and tasks behave the same in each replay: a hash, and the order in which they have ended."""
+    """The base of the body's futures and tasks. Their hashes and order of completion are the same in each replay."""
 
     ended_in: float = math.inf
-    """The number of the :meth:`BodyLoop.run` in which it has ended. That follows the order of the journal."""
+    """The number of the :meth:`BodyLoop.run` call in which the future has ended. Calls follow the journal's order."""
     _serial: int
     _observers = 0
 
@@ -57,7 +61,7 @@ class _Ordered(asyncio.Future[Any]):
         self.ended_in = min(self.ended_in, cast(BodyLoop, self.get_loop()).runs)
 
     def is_observed(self) -> bool:
-        """Return whether anything waits for it, was waiting at its end, or has asked for it since."""
+        """Return whether the body is waiting for this future, or has received its result."""
         return self._observers > 0
 
     def add_done_callback(self, fn: Any, /, *, context: Any = None) -> None:
@@ -83,7 +87,10 @@ class _Ordered(asyncio.Future[Any]):
 
 
 class OrderedFuture(_Ordered):
-    """A future of the body. One that ``is_optional`` is counted apart, so that its absence changes no other hash."""
+    """A future of the body.
+
+    Optional futures, such as timeouts, are numbered separately, so that adding or removing one changes no other hash.
+    """
 
     def __init__(self, loop: "BodyLoop", *, is_optional: bool = False) -> None:
         self._serial = next(loop.optional_serials if is_optional else loop.serials)
@@ -105,7 +112,7 @@ class OrderedTask(_Ordered, asyncio.Task[Any]):
         asyncio.Task.add_done_callback(self, cast(BodyLoop, self.get_loop()).tasks.pop)
 
 
-# For type checkers, the base class demands the methods for I/O, which are missing on purpose.
+# Typed as Any, because type checkers would demand the abstract I/O methods, which ``BodyLoop`` omits on purpose.
 _EventLoop: Any = asyncio.AbstractEventLoop
 
 
@@ -116,10 +123,11 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self.now_ms = self.runs = 0
         self.serials, self.optional_serials = count(), count(-2, -1)
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The unfinished tasks. The references are strong, so that the garbage collector decides nothing."""
+        """The unfinished tasks. The references are strong, so that garbage collection cannot affect a replay."""
         self._ready: deque[asyncio.Handle] = deque()
         self._ended: list[tuple[_Ordered, Any]] = []  # for ``call_in_order_of_end``
-        self._generators = WeakKeyDictionary[AsyncGenerator[Any, Any], Any]()  # with their tasks
+        # The body's async generators, each with the task that has started it.
+        self._generators = WeakKeyDictionary[AsyncGenerator[Any, Any], Any]()
         self._start_timer = start_timer
         self._is_closed = False
         self._exit: type[BaseException] = GeneratorExit
@@ -133,7 +141,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         if outer is not None and caller is not None:
             _leave_task(outer, caller)
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(self._note_generator, None)  # or the outer loop would finalize them
+        # Replace the outer loop's hooks, so that it does not finalize the body's async generators.
+        sys.set_asyncgen_hooks(self._note_generator, None)
         _set_running_loop(self)
         try:
             function(*args)
@@ -158,7 +167,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         raise MisuseError("the workflow loops without waiting for a step, a timer or a signal")
 
     def call_in_order_of_end(self, future: _Ordered, callback: Any) -> None:
-        """Schedule the callback of a future that has ended. Those of one turn of the loop are sorted by their ends."""
+        """Schedule the callback of an ended future. Callbacks from one loop iteration run in order of completion."""
         if not self._ended:
             self.call_soon(self._call_ended)
         self._ended.append((future, callback))
@@ -169,7 +178,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             callback(future)
 
     def close(self) -> None:
-        """Raise GeneratorExit in all coroutines now, so that the garbage collector does not, at a random time."""
+        """Unwind all coroutines now. Otherwise the garbage collector would do so at an arbitrary time."""
         self._is_closed = True
         for task in list(self.tasks):
             coroutine: Any = task.get_coro()
@@ -178,7 +187,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             self.run(self._unwind, task, generator.aclose().send, None)
 
     def _unwind(self, task: Any, resume: Callable[[Any], object], value: object) -> None:
-        """End a coroutine in its task and context, which cancel scopes and context variables insist on."""
+        """Unwind a coroutine inside its own task and context, as cancel scopes and context variables require."""
         _enter_task(self, task)
         with suppress(BaseException):
             for _ in range(_CLOSE_TRIES):
@@ -186,7 +195,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         _leave_task(self, task)
 
     def check_open(self) -> None:
-        """End a ``finally`` block that runs because the workflow leaves this worker."""
+        """Raise if the loop is closed, to abort a ``finally`` block that runs as the workflow leaves this worker."""
         if self._is_closed:
             raise self._exit
 
@@ -229,7 +238,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             raise MisuseError(
                 "as_completed starts coroutines in a random order: in a workflow, pass tasks from asyncio.create_task"
             )
-        if self._is_closed:  # a ``finally`` block runs
+        if self._is_closed:  # the caller is a ``finally`` block of a body that is being unwound
             coro.close()
         task = OrderedTask(coro, self, name, context)
         self.tasks[task] = None
@@ -254,7 +263,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
 
 
 def _is_called_by_as_completed() -> bool:
-    frame = sys._getframe(1).f_back  # documented
+    frame = sys._getframe(1).f_back  # a documented function, despite its underscore
     for _ in range(_AS_COMPLETED_DEPTH):
         if frame is None:
             break

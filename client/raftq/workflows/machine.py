@@ -5,8 +5,8 @@ The body is given one event at a time, and runs until all its tasks wait. What i
 may have effects.
 
 Replay checks that by the time of each entry, the code has asked for exactly the commands in it, and has done what its
-metadata says (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks is
-dropped, and a *placeholder* stands for one that the code lacks.
+metadata says (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks
+is dropped, and a *placeholder* stands for one that the code lacks.
 
 A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
 could succeed while the body believes that there is nothing to refund. If the body has returned by then, the workflow is
@@ -47,13 +47,15 @@ from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
 from raftq.workflows.updates import Replies, size_of
 
-_IDS_PER_EVENT: Final = 100  # which keeps it about as small as the largest signal
-_MAX_AWAITED: Final = 100  # signals in an entry's metadata
-_MAX_DROPPED: Final = 20  # signals whose errors are in an entry's metadata
-_MAX_REASON_CHARS: Final = 300  # of such an error
+# The signal ids in one ``Seen`` event. This keeps the event about as small as the largest signal.
+_IDS_PER_EVENT: Final = 100
+_MAX_AWAITED: Final = 100  # the maximum number of awaited signals that an entry lists
+_MAX_DROPPED: Final = 20  # the maximum number of dropped signals whose errors an entry stores
+_MAX_REASON_CHARS: Final = 300  # the maximum length of each of those errors
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
-Decode: TypeAlias = Callable[[Any, Any, Memo], Any]  # takes a result as JSON types, and its meta
+# Decodes a command's result, given as JSON types, with its meta and a memo.
+Decode: TypeAlias = Callable[[Any, Any, Memo], Any]
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
 """Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
 
@@ -63,7 +65,7 @@ class ChildCancelled(Exception):  # noqa: N818 - public name
 
 
 class Restart(BaseException):
-    """Ends the body, which then begins again with an empty journal and the arguments of the ``Insert`` in ``args[0]``."""
+    """Ends the body, so that it restarts with an empty journal. ``args[0]`` is an ``Insert`` with the new arguments."""
 
 
 class Outcome(NamedTuple):
@@ -85,7 +87,10 @@ class Failure(NamedTuple):
 
 
 class TakenSignal(NamedTuple):
-    """A signal that a receive has taken. ``number`` names it in the metadata, and ``arrival`` is a ``loop.runs``."""
+    """A signal that a ``receive`` has taken.
+
+    ``number`` identifies it in the journal's metadata. ``arrival`` is the value of ``BodyLoop.runs`` when it arrived.
+    """
 
     signal: wire.Signal
     number: str
@@ -97,27 +102,30 @@ class Command(OrderedFuture):
     """A step, a timer or a child. ``action`` tells the runner what to do."""
 
     number = 0
-    first_number = 0  # before any redo
+    first_number = 0  # the original number; a requeue gives the command a new ``number``
     key = ""  # the idempotency key
-    # The JSON that an attempt has made, and its decoded value.
+    # The JSON of a step's result and its decoded value, so that the worker that ran the step need not decode it again.
     known_result: tuple[msgspec.Raw, Any] | None = None
     at = 0  # when the timer fires, or the next attempt begins
     failures = 0
     last_error = snooze_reason = ""
     crashes = 0
     must_stop = False
-    refusal: wire.StoredError | None = None  # of its task, until its row has that
+    # Why the node has refused to insert the child. This is cleared once the journal has recorded it.
+    refusal: wire.StoredError | None = None
     can_resume = False  # whether it is a failed child workflow that a requeue can continue
-    resumes = ""  # after that requeue, the id of that child
+    resumes = ""  # the id of the failed child that this command resumes after a requeue
     was_undone = False  # whether it is a failed step whose undo has run nevertheless
     is_fixed = False  # whether a timer is for a date, which a fork does not move
     is_placeholder = False  # whether a timer exists only during replay
-    cancelled_at = 0  # as ``asked_at``
-    task: asyncio.Task[Any] | None = None  # that has begun a timeout of asyncio
+    cancelled_at = 0  # the machine's ``event_count`` when the command was cancelled
+    # For the timer of an asyncio timeout: the task that set it.
+    task: asyncio.Task[Any] | None = None
     handling: BaseException | None = None  # the error that this task was handling then
     undo: Callable[[Any], "Command"] | None = None
-    prepare_undo: Callable[[Any], Any] | None = None  # returns the ``action`` of that step
-    undoing: "Command | None" = None  # its compensation, once that was asked for
+    # Returns the ``action`` of the undo step for a result, without creating a command.
+    prepare_undo: Callable[[Any], Any] | None = None
+    undoing: "Command | None" = None  # the command of the undo step, once compensation has begun
 
     def __init__(
         self, machine: "WorkflowMachine", row: Row, action: Any = None, decode: Decode | None = None
@@ -132,12 +140,16 @@ class Command(OrderedFuture):
             machine.fork_point.note(row)
 
     def is_shielded(self) -> bool:
-        """Return whether a child that begins now outlasts a bulk cancellation: it has an undo, or cleans up after one."""
+        """Return whether a new child is exempt from bulk cancellations.
+
+        It is exempt if it has an undo, or if it is part of the cleanup after this workflow's cancellation.
+        """
         return self.kind in CHILD_KINDS and bool(self.undo or self._machine.is_cancel_requested)
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the future at once, as cancel scopes expect. Work that may have begun stays open until it ends."""
-        if self.row.undoes:  # a second compensation would have another idempotency key
+        # An undo cannot be cancelled, because running it again would use another idempotency key.
+        if self.row.undoes:
             return False
         if not self.done():
             self.must_stop, self.cancelled_at = True, self._machine.event_count
@@ -165,21 +177,21 @@ class WorkflowMachine:
     is_cancel_requested = has_timed_out = is_replaying = False
     cancel_reason = ""
 
-    max_value_bytes = MAX_VALUE_BYTES  # a worker sets its node's
+    max_value_bytes = MAX_VALUE_BYTES  # the runner replaces this with the node's limit
 
     def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
         self.identity, self._inferred = identity, inferred  # see ``patch_inference``
-        self.id = identity.id  # a copied journal overrides it, up to its end
+        self.id = identity.id  # while a copied journal is replayed, this is the original's id
         self.children = ChildCounts(self._unfinished_children)
         self.loop, self.output = BodyLoop(self.timer), BodyOutput()
         self._init_signals()
         self._init_patches()
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
-        self.cancelled_timers: list[int] = []  # since the last entry
+        self.cancelled_timers: list[int] = []  # the numbers of those cancelled since the last entry
         self.discarded: list[int] = []  # the steps whose output the runner has yet to mark as void
         # For the metadata of the next entry.
-        self.read_signals: dict[str, str] = {}  # why each was dropped, or ""
+        self.read_signals: dict[str, str] = {}  # by signal number: why it was dropped, or ""
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
@@ -187,7 +199,7 @@ class WorkflowMachine:
         self.fork_point = ForkPoint[Command](
             self._become_fork, lambda: self.pending, self.replies.is_closed
         )
-        self.predecessors: list[str] = []  # if it is a fork
+        self.predecessors: list[str] = []  # the ids of the workflows from which this one was forked
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entries: list[JournalEntry] = []  # the journal; a replay has reached ``entry_count``
         self.entry_count = self.event_count = self.command_count = 0
@@ -200,20 +212,21 @@ class WorkflowMachine:
         self._main: asyncio.Task[None] | None = None
         self._maps_begun = Counter[str]()
         self._recorded_maps: dict[str, int] = {}
-        self._mismatch = ""  # found while the body ran, in which CodeChanged must not be raised
+        self._mismatch = ""  # a mismatch found inside the body; ``feed`` raises it as CodeChanged
         self._is_cancel_delivered = self._was_dead_lettered = False
         self._stopped: list[Command] = []  # children that the held cancellation has stopped
         self._overflow: Reject | None = None  # the error of a full journal
-        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # with their conditions
+        # The futures of ``_until``.
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
         self._is_draining = False
-        # For ``failure``, in terms of ``event_count``.
-        self._failures: list[tuple[int, Command]] = []  # when the body learnt of each
+        # The history that ``failure`` analyses. Times are values of ``event_count``.
+        self._failures: list[tuple[int, Command]] = []  # failed commands, with the time of failure
         self._raised: list[tuple[BaseException, Command]] = []
-        self._last_asked_at = 0  # of the recorded commands
+        self._last_asked_at = 0  # when the body last asked for a recorded command, or replied
         self._last_recorded: Command | None = None
-        self._last_timer: Command | None = None  # that has fired
-        self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # of asyncio, that have fired
-        self._body_error: BaseException | None = None  # which that of an undo may replace
+        self._last_timer: Command | None = None  # the timer that has fired last
+        self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # expired asyncio timeouts
+        self._body_error: BaseException | None = None  # kept in case an undo's error replaces it
         self._commands_before_cancel = 0
 
     @cached_property
@@ -222,25 +235,29 @@ class WorkflowMachine:
         return AttemptLog(self.identity.id)
 
     def _init_patches(self) -> None:
-        self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
+        # The patches of the entry that is being replayed. None means that every patch applies.
+        self._recorded_patches: list[str] | None = None
         self._patches: dict[str, bool] = {}
         self._retired: set[str] = set()
 
     def _init_signals(self) -> None:
-        self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
-        self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}  # their types by name
+        # The unread signals, by the value of ``loop.runs`` at their arrival.
+        self._signals: dict[int, wire.Signal] = {}
+        # The future of each waiting ``receive``, with the types of its signals by name.
+        self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}
         self.replies = Replies()
         self.decoded = Decoded()
-        self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}  # whose result is a signal
-        # With the digests of their values. The one that was read or answered last comes last.
+        # The asyncio tasks that consist of a ``receive``, each with the signal that it has taken.
+        self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}
+        # The identities of known signals, with the digests of their values. The most recently used comes last.
         self._signal_ids: dict[str, str] = {}
-        self._signals_taken = Counter[str]()  # by name
-        self._recorded_signals: dict[
-            str, object
-        ] = {}  # ``JournalEntry.read`` of the replayed journal
-        self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
+        self._signals_taken = Counter[str]()  # how many signals of each name were read or dropped
+        # The merged ``JournalEntry.read`` of all replayed entries.
+        self._recorded_signals: dict[str, object] = {}
+        # The numbers of the ``held_signals``, as far as the journal has recorded them.
+        self._recorded_held: dict[str, bool] = {}
         self._dropped_ids: set[str] = set()
-        self.dropped_names: set[str] = set()  # whose last signal was dropped
+        self.dropped_names: set[str] = set()  # the names whose latest signal was dropped
         self.backlog = SignalBacklog()
         self.postponed = PostponedSignals()
 
@@ -258,7 +275,7 @@ class WorkflowMachine:
         return [it for it, is_new in self._patches.items() if not (is_new or it in self._retired)]
 
     def replay(self, entries: Sequence[JournalEntry]) -> None:
-        """Rebuild the state from a journal, or from the rest after this machine's own last entry. Raises CodeChanged."""
+        """Replay a whole journal, or the entries that this machine has not seen yet. Raises CodeChanged."""
         self.entries += entries
         entries, superseded, undecided = for_replay(entries)
         self.is_replaying = True
@@ -276,7 +293,7 @@ class WorkflowMachine:
             try:
                 for event in entry.events:
                     self.feed(entry.time, event)
-            except MisuseError as error:  # the body never waits
+            except MisuseError as error:  # the body loops without ever waiting
                 raise CodeChanged(str(error)) from None
             self._replay_commands(entry, is_superseded=index in superseded)
             self.output.note_replayed(entry, is_superseded=index in superseded)
@@ -292,16 +309,19 @@ class WorkflowMachine:
         for index, row in enumerate(entry.commands):
             command = timers.get(index) or self._command_for(row)
             self._open(command, row)
-            if command.kind == "timer" and command.cancelled():  # after the fork point
+            if command.kind == "timer" and command.cancelled():
+                # The body has cancelled this timer after the fork point.
                 del self.open[command.number]
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         if is_superseded:
             return
-        for number in entry.cancelled:  # perhaps by code without this timeout
+        # Close the timeouts that the entry has cancelled. It may come from a release that has removed them.
+        for number in entry.cancelled:
             if number in self.open and is_optional(self.open[number].row):
                 del self.open[number]
         for command in self.recordable() if has_all_timers else ():
-            if is_optional(command.row):  # this wait began without a timeout
+            if is_optional(command.row):
+                # The journal has no timeout for this wait, so drop the one that the current code has added.
                 del self.pending[command]
         if entry.is_deadlocked and not self.is_deadlocked():
             return
@@ -325,7 +345,10 @@ class WorkflowMachine:
         return command
 
     def _cancelled_after_fork_point(self, row: Row) -> Command | None:
-        """A fork reuses a command even if today's patches cancel it before the end of its entry."""
+        """Return the command for ``row`` that the body has cancelled since the fork point, if any.
+
+        A fork reuses such a command, even though the current code's patches cancel it before the end of its entry.
+        """
         dropped = [it for it in self.fork_point.asked if it.cancelled() and not it.number]
         if row.kind != "timer":
             return matching.command_for(row, dropped)
@@ -380,7 +403,8 @@ class WorkflowMachine:
             entry.is_deadlocked = self.is_deadlocked()
             if self.output:
                 self.output.describe_in(entry)
-            # This includes a map that has begun in the replay of a partial entry, whose writer had not reached it.
+            # Record each map that the journal lacks. This includes a map that began during the replay of a partial
+            # entry, because the worker that wrote that entry had not reached it.
             entry.maps = {k: v for k, v in self._new_maps.items() if k not in self._recorded_maps}
             entry.decoded = self.decoded.for_entry(entry.events)
             entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
@@ -423,7 +447,10 @@ class WorkflowMachine:
         return isinstance(event, wire.Signal) and event.identity() in self._signal_ids
 
     def held_signals(self) -> dict[str, wire.Signal]:
-        """Return the signals, by number, that a ``receive`` has taken whose result the body never awaited, as after a lost race."""
+        """Return the *held* signals by number: a ``receive`` task has taken them, but the body has not awaited it.
+
+        This happens, for example, if the ``receive`` has lost a race.
+        """
         tasks = self.receiving_tasks
         self.receiving_tasks = {task: it for task, it in tasks.items() if not task.is_observed()}
         return {taken.number: taken.signal for taken in self.receiving_tasks.values()}
@@ -435,7 +462,8 @@ class WorkflowMachine:
         changes = {number: True for number in held if number not in self._recorded_held}
         for number in self._recorded_held:
             count, _, name = number.partition(" ")
-            # After a requeue, the body may not have come to that receive again.
+            # Clear the mark only if the signal was taken again. After a requeue, the body may not have reached its
+            # ``receive`` yet.
             if number not in held and int(count) <= self._signals_taken[name]:
                 changes[number] = False
         return changes
@@ -453,7 +481,7 @@ class WorkflowMachine:
         return types
 
     def _open(self, command: Command, row: Row) -> None:
-        """A recorded timer keeps its time, whatever the code asks for now."""
+        """Number a pending command, and open it. A timer gets the recorded time, even if the code's has changed."""
         self.command_count += 1
         del self.pending[command]
         self.open[self.command_count] = command
@@ -512,27 +540,30 @@ class WorkflowMachine:
     def failure(self, error: BaseException) -> Failure:
         """Return how the workflow can go on after it has failed with this error.
 
-        A requeue repeats the failed commands after whose failure nothing was begun. An error of the body itself may be
-        gone with new code, unless steps were undone.
+        A requeue repeats a failed command only if the body has begun no other work since that failure. If the body
+        itself has raised the error, a requeue with new code may succeed, unless steps were already undone.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
-        # A child that starts again would repeat the steps that the old one has done.
+        # ``final`` lists the failures that a requeue must not repeat. A child workflow that cannot be resumed is one of
+        # them, because starting it again would repeat its finished steps.
         inserted = [command for command in failed if command.row.child or command.resumes]
         final = [child for child in inserted if child.kind == "workflow" and not child.can_resume]
-        # With the same idempotency key, a step would get the result that was compensated.
+        # An undone step is final too: its retry would have the same idempotency key, and get the undone result.
         final += [it for it in failed if it.was_undone]
-        if undo := next((it for it in failed if it.row.undoes), None):  # nothing else retries it
+        # A failed undo must stay requeueable despite final failures, because nothing else retries it.
+        if undo := next((it for it in failed if it.row.undoes), None):
             failed, final = [it for it in failed if it not in final], []
         cause = undo or self._cause_of(error) or next(iter(final), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
         elif cause is not None:
-            # A replay would deliver the cancellation before the step could begin again.
+            # A step from before a cancellation cannot be requeued, because the replay would cancel it again.
             is_cancelled = cause.number <= self._commands_before_cancel and not cause.row.undoes
             needs_fork = bool(final) or cause not in failed or is_cancelled
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
-        if undo is not None and self._body_error is not None:  # a fork must not reuse that failure
+        # Report the step that failed the body rather than the undo, so that a fork does not reuse that failure.
+        if undo is not None and self._body_error is not None:
             cause = self._cause_of(self._body_error) or undo
         redo = wire.Redo(
             [] if needs_fork else [command.number for command in failed],
@@ -557,8 +588,8 @@ class WorkflowMachine:
     def _timeout_behind(self, error: TimeoutError) -> Command | None:
         """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised an error, if one has.
 
-        Other timers can fire during the cleanup, so only the tasks that have ended with this error count, and only
-        the timeouts that they have begun before it.
+        Other timers can fire during the cleanup. So a timer counts only if its task has ended with this error, and had
+        set the timer before the error.
         """
         expiry = error.__context__
         if not isinstance(expiry, asyncio.CancelledError):
@@ -591,7 +622,7 @@ class WorkflowMachine:
     def close(self) -> None:
         """End the body's coroutines. Their ``finally`` blocks run, but begin no commands. Its state is gone."""
         self.loop.close()
-        # The machine is part of reference cycles, so its values would stay in memory until a full garbage collection.
+        # Drop the large values now. The machine is in reference cycles, so only a full garbage collection frees it.
         for command in chain(self.open.values(), self.pending):
             command.action = None
         self.entries, self.undos, self.outcome, self._last_recorded = [], {}, None, None
@@ -606,11 +637,11 @@ class WorkflowMachine:
 
     def _become_fork(self, entry: JournalEntry) -> None:
         self._seed, self.id = entry.fork, entry.fork_id
-        if self._random is not None:  # the body may hold on to it
+        if self._random is not None:  # reseed in place, because the body may hold a reference
             self._random.seed(self._seed)
 
     def memo(self, owner: str) -> OwnMemo:
-        """Return the memo for the values of the start, of a command or of a signal."""
+        """Return the memo that records the validation of one event's values: arguments, a result or a signal."""
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
     def discard_output(self, command: Command) -> None:
@@ -657,7 +688,8 @@ class WorkflowMachine:
     ) -> TakenSignal | None:
         """Return the oldest unread signal with a name in ``types``.
 
-        Drop those that have another type. The last of them may be postponed instead, if its name is in ``may_wait``.
+        Signals whose values do not match their types are dropped. If such a signal is the only unread one and its name
+        is in ``may_wait``, it may be postponed instead, to wait for compatible code.
         """
         self.backlog.note_receive(types)
         while arrival := next(self._arrivals(types), 0):
@@ -698,11 +730,15 @@ class WorkflowMachine:
         return (arrival for arrival, signal in self._signals.items() if signal.name in names)
 
     def _next_number(self, name: str) -> str:
-        """Return what the metadata calls the oldest unread signal with this name."""
+        """Return the number of the oldest unread signal with this name, such as "3 approved" for the third."""
         return f"{self._signals_taken[name] + 1} {name}"
 
     def _can_wait(self, signal: wire.Signal, names: Collection[str]) -> bool:
-        """Return whether a signal had its sender's type, has time left, and is the only one with any of these names."""
+        """Return whether a signal may be postponed until compatible code can read it.
+
+        It must have been sent with a typed ``Signal``, not have waited too long, and be the only unread one of
+        ``names``.
+        """
         return (
             isinstance(signal.meta, dict)
             and signal.meta.get("typed") is True
@@ -725,7 +761,8 @@ class WorkflowMachine:
 
     def _value_of(self, signal: wire.Signal, type_: Any, which: str) -> Any:
         stored = packed(msgspec.json.decode(signal.value), signal.meta)
-        stored.meta.pop("validated", None)  # any sender can write it
+        # Always validate the value, because any sender can forge this mark.
+        stored.meta.pop("validated", None)
         stored.meta.pop("typed", None)
         try:
             return unpack(stored, type_, "value", memo=self.memo(which))
@@ -755,7 +792,7 @@ class WorkflowMachine:
             self._signal_ids[identity] = self._signal_ids.pop(identity)
 
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
-        """Answer an update. Its sender may act on the reply, so a requeue does not retry steps that failed before it."""
+        """Answer an update. A requeue will not retry earlier failed steps, because the sender may act on the reply."""
         stored, signal = self.replies.answer(number, reply), self.replies.updates[number]
         self.payload_bytes += size_of(stored)
         self._last_asked_at = self.event_count
@@ -769,7 +806,7 @@ class WorkflowMachine:
             self._mismatch = self._mismatch or reason
 
     def receiver(self, types: Mapping[str, Any]) -> asyncio.Future[Any]:
-        """Return a future that the next signal with a name in ``types`` completes. Then remove it from ``receivers``."""
+        """Return a future for the next signal named in ``types``. The caller must remove it from ``receivers``."""
         receiver = self.loop.create_future()
         self.receivers[receiver] = types
         self._new_receivers.append(receiver)
@@ -789,7 +826,7 @@ class WorkflowMachine:
         return timer
 
     def concurrency_of(self, name: str, asked: int) -> int:
-        """Return the concurrency of a map that begins. With another one, replay would ask for other children."""
+        """Return the concurrency for a new map. A recorded value wins, so that replay starts the same children."""
         self._maps_begun[name] += 1
         which = f"{self._maps_begun[name]} {name}"
         if which not in self._recorded_maps:
@@ -817,7 +854,7 @@ class WorkflowMachine:
 
     def _on_start(self, start: wire.Start) -> None:
         self._run_name, self._timeout_ms = start.seed, start.timeout_ms
-        if not self._seed:  # otherwise this is a fork at the first step
+        if not self._seed:  # a fork at the first step has already set the seed
             self._seed, self.id = start.seed, start.id or self.id
         self.started_ms = self.loop.now_ms
         begin = self._body(self, start)
@@ -839,8 +876,8 @@ class WorkflowMachine:
         try:
             if self._has_succeeded():
                 await self.compensate(only_dropped=True)
-            if not self._has_succeeded():  # also if it was cancelled meanwhile
-                if self.undos:  # which can take long
+            if not self._has_succeeded():  # check again: a cancellation may have arrived meanwhile
+                if self.undos:  # undos can take long, so tell the senders of open updates now
                     self.replies.abandon(
                         "the workflow has failed or was cancelled, and compensates"
                     )
@@ -863,7 +900,7 @@ class WorkflowMachine:
         return Outcome("failed", error)
 
     async def _drain(self) -> None:
-        """Cancel the other tasks, as ``asyncio.run`` does. Wait for the commands, so a missing ``await`` loses none."""
+        """Cancel the body's other tasks, as ``asyncio.run`` does. Then wait for commands that it has not awaited."""
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
@@ -925,7 +962,8 @@ class WorkflowMachine:
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
-        # After a fork point, no reused command depends on the timeout.
+        # The journal has an expired timeout that the code lacks. After a fork point that is harmless, because no reused
+        # command depends on it.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         if command.kind == "timer":
@@ -960,7 +998,9 @@ class WorkflowMachine:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
         command.was_undone = failed.was_undone
-        if self._overflow is not None and self.is_cancel_held():  # which would cancel the cleanup
+        # A full journal is about to cancel the body. Do not raise the error, because that cancellation would interrupt
+        # the cleanup that the error starts.
+        if self._overflow is not None and self.is_cancel_held():
             self._stopped.append(command)
         elif not command.done():
             command.set_exception(self.blame(command, load_error(failed.error)))
@@ -969,7 +1009,7 @@ class WorkflowMachine:
         command = self.open[stopped.number]
         is_awaited_step = command.kind == "step" and not (command.done() or command.must_stop)
         if is_awaited_step and self.fork_point.is_passed:
-            return  # today's patches have not cancelled it, so the fork's redo begins it again
+            return  # the current code has not cancelled this step, so the fork runs it again
         self._close_unsuccessful(stopped.number)
         if command.done():
             return
@@ -998,7 +1038,7 @@ class WorkflowMachine:
         self._was_dead_lettered = self._has_failed() and not redo.predecessors
         if redo.predecessors:
             self.predecessors, self._run_name = redo.predecessors, self._seed
-            for command in self.pending:  # the operator has asked for these again
+            for command in self.pending:  # a fork runs these as new work, with new idempotency keys
                 command.first_number, command.key, command.resumes = 0, "", ""
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
@@ -1013,10 +1053,10 @@ class WorkflowMachine:
         self.fork_point.leave()
 
     def _resume_timers(self) -> None:
-        """Timers keep the time that they had left at the forked step, or they would all fire at once."""
+        """Restart a fork's timers with the time that they had left, so that they do not all fire at once."""
         if self._deadline is not None:
             self._deadline.cancel()
-        for number in list(self.open):  # only timers are, after the redo
+        for number in list(self.open):  # after the redo, only timers are open
             timer = self.open.pop(number)
             self.cancelled_timers.append(number)
             timer.number, self.pending[timer] = 0, None
@@ -1032,8 +1072,11 @@ class WorkflowMachine:
         self.cancel_reason = self.cancel_reason or cancel.reason
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
-                command.at = max(command.at, self.loop.now_ms + 1)  # its retry has not begun
-        # Only from the dead-letter queue is a failed undo retried. Before that, the cancellation must not hide it.
+                # The cancellation was sent before this retry was due. Keep the retry in the future, so that the step
+                # does not count as running.
+                command.at = max(command.at, self.loop.now_ms + 1)
+        # Turn a failure into a cancellation only if the workflow was already dead-lettered, or has run all its undos.
+        # Otherwise this could hide a failed undo, which only a requeue retries.
         if self._has_failed() and (self._was_dead_lettered or (self.is_over() and not self.undos)):
             self.outcome = Outcome("cancelled")
         self._request_cancel()

@@ -1,8 +1,9 @@
 """Pair the commands that an entry has recorded with those that the replayed code asks for. Pure.
 
 The order of an entry's commands differs between versions of Python: ``wait_for`` starts a task in 3.11, and none from
-3.12 on. So steps and children are paired by content. The only content of a timer is its time, which a release may change.
-So timers of one purpose are paired by their order, unless another Python has written the entry and no time has changed.
+3.12 on. So steps and children are paired by content. The only content of a timer is its time, which a release may
+change. So timers of one purpose are paired by their order, unless another Python has written the entry and no time has
+changed.
 """
 
 import sys
@@ -47,7 +48,7 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
 
 
 def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
-    """Return the timers for an entry's rows, by index. Raises CodeChanged rather than risk swapping two."""
+    """Match pending timers to an entry's rows, by row index. Raise CodeChanged if the match is ambiguous."""
     purposes: dict[tuple[str, str], dict[int, int]] = {}
     for index, row in enumerate(entry.commands):
         if row.kind == "timer":

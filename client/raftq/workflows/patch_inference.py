@@ -1,11 +1,11 @@
 """Replay journals that have taken the new path of a patch without recording it. Pure.
 
 A release that makes an unsafe change without ``flow.patched`` writes such journals. The corrected release has the call,
-and must continue them beside those from before. So a patch that a journal lacks is False, unless the journal matches
-only if it is True.
+and must continue both these journals and older ones. So a patch that a journal lacks is False, unless the journal
+matches only if it is True.
 
-Nothing is stored about that. The attempts have a fixed order, and one that has failed also fails on any longer journal.
-So each replay finds the same patches.
+Inferred patches are not stored. Combinations of patches are tried in a fixed order, and a combination that has failed
+also fails on any longer journal. So each replay infers the same patches.
 """
 
 import operator
@@ -24,12 +24,12 @@ def replayed(
     entries: Sequence[JournalEntry],
     call: Callable[..., object] = operator.call,
 ) -> WorkflowMachine:
-    """Replay entries, and return ``machine``, or else close it and return one that has inferred patches.
+    """Replay entries on ``machine``, and return it. If patches must be inferred, close it and return a new machine.
 
     ``call(method, *args)`` runs each method that executes the body.
 
     Raises:
-        CodeChanged: no attempt matches. The error is that of the first.
+        CodeChanged: no combination of patches matches. The error comes from the replay without inferred patches.
     """
     try:
         call(machine.replay, entries)

@@ -1,8 +1,9 @@
 """Track the signals that wait for compatible code. Pure.
 
-A value that had its sender's type, but does not have the receiver's, probably comes from another release. So the
-``receive`` *postpones* it: the signal stays unread, and the ``receive`` waits as if none had arrived. That must hold up
-nothing, so the signal is dropped when the ``receive`` times out, is cancelled or gets another signal.
+A value that matched its sender's type, but does not match the receiver's, probably comes from another release. So the
+``receive`` *postpones* it: the signal stays unread, and the ``receive`` waits as if none had arrived. A postponed
+signal must not block the workflow, so it is dropped when the ``receive`` times out, is cancelled or gets another
+signal.
 
 Only a new claim can bring other code. So each claim begins with the event ``Reread``, and the workflow is suspended
 only until :meth:`PostponedSignals.reread_at`. This takes no command, so the numbers of steps do not depend on it.
@@ -15,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 MAX_WAIT_MS: Final = 24 * 3_600_000
-MAX_POSTPONED: Final = 100  # in one entry, whose size this limits
+MAX_POSTPONED: Final = 100  # the most postponed signals in one entry, to bound its size
 _MIN_PAUSE_MS: Final = 60_000
 _MAX_PAUSE_MS: Final = 3_600_000
 
@@ -28,7 +29,7 @@ class PostponedSignals:
         """When each wait began, by the signal's name. Only the oldest unread signal of a name can wait."""
         self.unstored: dict[str, str] = {}
         """The next ``JournalEntry.postponed``."""
-        self._reasons: dict[str, str] = {}  # by number
+        self._reasons: dict[str, str] = {}  # why each signal could not be read, by its number
         self._last_entries: dict[str, int] = {}  # the index of the last entry with each number
 
     def note_stored(self, reasons: Mapping[str, str], entry_index: int) -> None:
@@ -49,7 +50,7 @@ class PostponedSignals:
         return self._reasons[number]
 
     def new_reasons(self) -> dict[str, str]:
-        """Return those of ``unstored`` that no earlier entry has."""
+        """Return why each newly postponed signal is unreadable, by its number. No stored entry names these yet."""
         return {k: v for k, v in self.unstored.items() if k not in self._last_entries}
 
     def has_expired(self, name: str, now_ms: int) -> bool:

@@ -2,8 +2,9 @@
 
 Otherwise n children or sleeps in a row would cost n²/2 replayed calls, each of which decodes its result.
 
-The journal stays the only truth. A machine is kept as of an entry that it has written itself, and is used only if the
-journal still has that entry in that place. So a refused commit, a restore and a restart only cause a full replay.
+The journal remains the source of truth. A machine is cached with the last entry that it has written, and is reused only
+if the journal still has that entry at that position. So a refused commit, a restore or a restart merely causes a full
+replay.
 """
 
 import asyncio
@@ -18,21 +19,22 @@ from raftq.workflows.journal import Bookmark
 from raftq.workflows.machine import WorkflowMachine
 
 KEEP_S: Final = 60.0
-# For all functions of a worker. With less, the workflows whose replays cost the most would not fit.
+# The size of a worker's cache. It must fit the largest journal, whose replay is the most expensive.
 MAX_BYTES: Final = MAX_JOURNAL_BYTES
 ASYNC_BODY_BYTES: Final = 32 * 1024
-SYNC_BODY_BYTES: Final = 512 * 1024  # which also limits their threads, to 128
-# Memory cannot be measured cheaply, so assume that a body keeps every value, as models of this many times its JSON.
+# The assumed size of a ``def`` body. Each has a thread, so this also limits the cache to 128 threads.
+SYNC_BODY_BYTES: Final = 512 * 1024
+# Memory cannot be measured cheaply. So assume that a body keeps every value, at this multiple of its JSON size.
 _DECODED_FACTOR: Final = 16
 _EVENT_BYTES: Final = 1024  # for the objects of an event, its command and its entry
-# ``InMemoryApp`` replays a workflow until it has so many events, so that tests find nondeterminism.
+# ``InMemoryApp`` caches no workflow with fewer events than this, so that tests replay it and find nondeterminism.
 REPLAYED_IN_TESTS: Final = 100
 
 _Key = tuple[str, str]  # a task's queue, which selects the body, and its id
 
 
 class Cached(NamedTuple):
-    """A machine, the last entry that it has seen, the sizes of an empty body and its arguments, and how to close it."""
+    """A cached machine, with the last entry that it has seen, the inputs of its size estimate, and how to close it."""
 
     machine: WorkflowMachine
     bookmark: Bookmark
@@ -42,7 +44,7 @@ class Cached(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of its memory. It is capped so that one large workflow fits beside small ones, but never two."""
+        """The machine's estimated memory use, capped so that one large workflow fits beside small ones, but not two."""
         machine, journal_bytes = self.machine, self.bookmark.size_bytes
         values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
         estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.event_count
@@ -63,7 +65,7 @@ class ReplayCache:
         if is_idle or cached.size_bytes > MAX_BYTES:
             return False
         self._evict(key)
-        # The current context would keep the claimed task in memory.
+        # Give the timer an empty context, because the current one would keep the claimed task in memory.
         expiry = asyncio.get_running_loop().call_later(KEEP_S, self._evict, key, context=Context())
         self._cached[key] = cached, expiry
         self._size_bytes += cached.size_bytes

@@ -53,11 +53,12 @@ from raftq.workflows.values import to_raw
 POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
 # How long a body may block a supervised worker, unless its timeout is shorter.
 MAX_BODY_S: Final = 60.0
-# Expired leases in one step. Fewer than ``MAX_EXPIRED_LEASES``, so that the body can still compensate.
+# A step fails after this many leases have expired while it ran. This is below ``MAX_EXPIRED_LEASES``, so that the body
+# can still compensate before the node dead-letters the workflow.
 MAX_CRASHES: Final = 5
-# Of both limits, for a cancellation and its undos.
+# A full journal may exceed its entry and size limits by this factor, to record the cancellation and the undos.
 RESERVE_FACTOR: Final = 1.25
-UNDO_BYTES: Final = 512  # of the journal, set aside for each undo that may have to run
+UNDO_BYTES: Final = 512  # the journal space that is reserved for each undo that may have to run
 SMALL_RESULT_BYTES: Final = 512  # a full journal keeps no larger result, unless an undo needs it
 _INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")
 
@@ -103,20 +104,20 @@ class Runner:
         self._run_body = _body_caller(program, services, task)
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
-        self._events: list[TimedEvent] = []  # of this worker, which no entry has yet
-        self._first_messages: list[LogRecord] | None = None  # which came with the journal
+        self._events: list[TimedEvent] = []  # events from this worker that are not yet in an entry
+        self._first_messages: list[LogRecord] | None = None  # the inbox, as read with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._is_cached = False  # whether the machine outlives this claim
         self._refusal = ""  # why children are still pending
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
         self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
-        self._reported: wire.Waits | None = None  # during this claim
-        self._progress = status.progress_of(task)  # the last that was claimed or reported
-        # By the number of an open command.
+        self._reported: wire.Waits | None = None  # the last status that this claim has reported
+        self._progress = status.progress_of(task)  # the progress as last claimed or reported
+        # These three are keyed by the number of an open command.
         self._attempts: dict[int, Attempt] = {}
         self._alarms: dict[int, asyncio.TimerHandle] = {}
-        self._handled: set[int] = set()  # it has an outcome in ``_events``, or was told to stop
-        # Times.
+        self._handled: set[int] = set()  # commands with an outcome in ``_events``, or told to stop
+        # Polling intervals and clocks.
         self._poll_at_s = self._report_at_s = 0.0
         self._poll_s = POLL_S
         self._min_now_ms = task.modified
@@ -149,7 +150,8 @@ class Runner:
     async def run(self) -> Completion:
         """Run until the workflow has ended or only waits, and return the commit."""
         self._refuse_incomplete_fork()
-        # For the body's log records, which do not count the attempts of its steps. A cached body would keep the value.
+        # Set the task for the body's log records. Its ``attempt`` excludes the failures of steps. Its value is left
+        # out, because a cached body would keep it in memory.
         attempt = 0 if self._task.reason_code == "step_failed" else self._task.attempt
         running_task.set(
             msgspec.structs.replace(self._task, attempt=attempt, value_json=msgspec.UNSET)
@@ -157,10 +159,12 @@ class Runner:
         self._poll_at_s = self._report_at_s = self._loop.time() + POLL_S
         entries, self._first_messages = await self._use_cache() or await self._journal.read()
         try:
-            if successor := self._header.successor:  # someone has moved it back
+            if successor := self._header.successor:
+                # The workflow was forked, but someone has moved it back into its queue.
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
             new = entries[1:] if self._machine.has_started() else entries
-            with attempt_log.get().redirected(None):  # the validators of arguments may log
+            # Keep what the arguments' validators log during the replay out of the job history.
+            with attempt_log.get().redirected(None):
                 self._machine = replayed(self._machine, new, self._run_body)
             if self._machine.has_started():
                 self._resume()
@@ -182,7 +186,7 @@ class Runner:
             await self._abort_work()
 
     async def _use_cache(self) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
-        """Take over the machine of an earlier claim if possible. Return its last entry, the later ones, and the inbox."""
+        """Reuse the cached machine, if it is valid. Return the entries from its last one on, and the inbox messages."""
         if (cached := self._program.cache.take((self._task.queue, self._task.id))) is None:
             return None
         try:
@@ -213,7 +217,7 @@ class Runner:
             alarm.cancel()
         for attempt in self._attempts.values():
             attempt.stop()
-        while self._attempts:  # they occupy the worker's slot until they have ended
+        while self._attempts:  # stopped attempts occupy the worker's slot until they have ended
             self._wakeup.clear()
             await self._wakeup.wait()
 
@@ -239,7 +243,8 @@ class Runner:
         """Count an expired lease against the steps that were running."""
         now_ms = self._now_ms()
         steps, suspect = self._due_steps(now_ms), self._suspect_step(now_ms)
-        # If several steps crash one after the other, the node would dead-letter the workflow without its undos.
+        # At the next expired lease, the node dead-letters the workflow without running its undos. So on the last
+        # chance, fail every step that has crashed before.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
         for command in steps if suspect is None or is_last_chance else [suspect]:
             crashes = command.crashes + 1
@@ -267,7 +272,8 @@ class Runner:
             raise Reject(self._header.reason)
         ids = self._header.jobs
         if len(self._task.value_json or b"") > self._machine.max_value_bytes:
-            limits = await calls_of(self._services.client).learn_limits()  # it may have been raised
+            # Read the limit again, because an operator may have raised it.
+            limits = await calls_of(self._services.client).learn_limits()
             self._machine.max_value_bytes = limits.value_bytes
         parents = await aended_jobs(program.function.app, ids) if ids else {}
         try:
@@ -275,7 +281,7 @@ class Runner:
             arguments = to_raw(value, max_bytes)
             fields = self._task.job_header
             header = to_raw({it: fields[it] for it in ARGUMENT_FIELDS if it in fields}, max_bytes)
-            # Their results are part of the entry too.
+            # The results of job arguments are stored in the same entry, so they must fit too.
             to_raw(parents, max_bytes - len(arguments) - len(header))
         except RaftqError as error:
             raise Reject(f"the arguments of the workflow cannot be stored: {error}") from None
@@ -300,7 +306,8 @@ class Runner:
             if self._interruption is not None:
                 raise self._interruption
             if self._has_recovered_from_crashes():
-                raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
+                # Release the task to reset its expired leases, so that the workflow no longer has to run alone.
+                raise Snooze(0)
             await self._begin_work()
             self._report()
             if expects_messages and not context.is_worker_stopping:
@@ -319,7 +326,10 @@ class Runner:
                 return self._end_claim()
 
     async def _discard_output(self) -> None:
-        """Mark the output of failed or unused steps as discarded. That precedes their entry, so that no crash loses it."""
+        """Mark the output of failed or unused steps as discarded.
+
+        This happens before their entry is stored, so that a crash in between cannot lose the mark.
+        """
         if not self._machine.discarded:
             return
         writer, numbers = channel_of(self._context).stream_writer(), self._machine.discarded
@@ -327,7 +337,8 @@ class Runner:
         if not self._journal.has_stream:
             steps = [step for step in steps if step in writer.steps_with_output]
         error = await writer.discard(steps) if steps else None
-        if error is not None and not self._machine.is_cancel_requested:  # which needs no space
+        # Ignore the error during a cancellation, which must succeed even if the store is full.
+        if error is not None and not self._machine.is_cancel_requested:
             raise error
 
     def _has_more_to_store(self) -> bool:
@@ -340,7 +351,10 @@ class Runner:
         return bool(machine.replies.unstored or machine.decoded.unstored or machine.output)
 
     def _expects_messages(self, message_count: int) -> bool:
-        """Return whether the inbox has more messages, or soon will while children end quickly. A read costs less than a replay."""
+        """Return whether the inbox has more messages, or soon will because children are ending in quick succession.
+
+        Reading the inbox again is cheaper than ending the claim and replaying.
+        """
         kinds = (command.kind for command in self._machine.open.values())
         is_busy = message_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
         return is_busy or self._journal.unread > message_count
@@ -351,7 +365,7 @@ class Runner:
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
-            return False  # it would be the bookmark; see ``_end_claim``
+            return False  # a large entry must not be the cache's bookmark; see ``_end_claim``
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
         ) or not machine.decoded.fit(fed):
@@ -359,7 +373,8 @@ class Runner:
         if machine.output and len(machine.output.for_entry()) < len(machine.output):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
-            return False  # the next journal is named after the end of this one
+            # Store the entry first, because the next journal's name depends on where this journal ends.
+            return False
         return all(
             (it.kind in CHILD_KINDS and not it.resumes)
             or (it.kind == "timer" and it.row.arguments > now_ms)
@@ -375,10 +390,11 @@ class Runner:
         return bool(command.row.child) and not must_cancel
 
     def _report(self) -> None:
-        """Have the status and the progress stored during a long claim. A short one leaves them to its commit."""
+        """Store the status and progress periodically during a long claim. A short claim leaves that to its commit."""
         if self._loop.time() < self._report_at_s:
             return
-        self._report_at_s = self._loop.time() + POLL_S / 2  # so that no poll comes just too early
+        # Use half of the poll interval, so that a poll that comes slightly early still reports.
+        self._report_at_s = self._loop.time() + POLL_S / 2
         waits = status.waits_of(self._machine, self._now_ms(), is_held=True)
         if waits != self._reported and not self._refusal:
             self._reported = waits
@@ -395,7 +411,10 @@ class Runner:
         return has_changed
 
     def _header_for(self, entry: wire.JournalEntry) -> dict[str, Any] | None:
-        """Return the task's new header if the entry consumes or answers a signal, whose sender may read the progress."""
+        """Return a header with the new progress if the entry consumes or answers a signal; otherwise None.
+
+        The signal's sender may read the progress as soon as the entry is stored.
+        """
         is_awaited = entry.read or entry.held or entry.replies
         if is_awaited and (self._note_progress() or self._endings.progress):
             return status.with_progress(self._task.job_header, self._progress)
@@ -404,7 +423,8 @@ class Runner:
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
-            # The next claim reads the last entry again, to see that the cached machine is up to date.
+            # The next claim reads the last entry again, to check the cached machine. If that entry is large, add an
+            # empty one.
             if self._journal.ends_with_large_entry() and not self._machine.recordable():
                 self._defer(self._now_ms(), [], 0)
             completion = self._endings.sleep(self._machine, self._now_ms(), self._refusal)
@@ -416,15 +436,15 @@ class Runner:
     def _warn_about_unread_signals(self) -> None:
         for name in dict.fromkeys(signal.name for signal in self._machine.held_signals().values()):
             _log.warning(
-                "task %s of %s has never read the signal %s: flow.receive() took it, but the workflow never awaited that call."
-                " Cancel a receive that has lost a race",
+                "task %s of %s has never read the signal %s: flow.receive() took it,"
+                " but the workflow never awaited that call. Cancel a receive that has lost a race",
                 self._task.id,
                 self._task.queue,
                 name,
             )
 
     def _has_recovered_from_crashes(self) -> bool:
-        """Return whether the task is a suspect, and the steps during which its leases expired have ended."""
+        """Return whether the task runs alone because of crashes, and all steps that ran during them have ended."""
         return (
             self._task.expired_leases >= SUSPECT_EXPIRED_LEASES
             and not (self._attempts or self._events)
@@ -432,7 +452,10 @@ class Runner:
         )
 
     def _postponed_steps(self) -> list[Command]:
-        """Return the steps that a stopping worker does not record. A recorded one would run even after a cancellation."""
+        """Return the pending steps that a stopping worker leaves to the next claim.
+
+        They are not recorded, because a recorded step runs even if the workflow is cancelled in the meantime.
+        """
         commands = self._machine.recordable() if self._context.is_worker_stopping else ()
         return [command for command in commands if command.kind == "step"]
 
@@ -456,15 +479,17 @@ class Runner:
         if len(events) > 1:
             events.sort(key=lambda each: each.at)
             count = count_fitting([each.event for each in events])
-            if left := {
-                id(each) for each in events[count:]
-            }:  # messages and timers are collected again
+            # Keep this worker's events that do not fit. The next turn collects messages and timers again.
+            if left := {id(each) for each in events[count:]}:
                 self._events = [each for each in own if id(each) in left]
                 del events[count:]
         return now_ms, events
 
     async def _read_inbox(self, now_ms: int) -> list[LogRecord] | None:
-        """Return the oldest inbox messages, or None if no read is due. No timer fires before older messages were read."""
+        """Return the oldest inbox messages, or None if no read is due.
+
+        A due timer forces a read, so that it never fires before a message that has arrived earlier.
+        """
         messages, self._first_messages = self._first_messages, None
         read_ms = -1 if messages is None else self._task.modified
         is_timer_due = any(timer.at > read_ms for timer in self._due_timers(now_ms))
@@ -474,9 +499,10 @@ class Runner:
         return await self._journal.read_inbox()
 
     def _events_of(self, messages: Sequence[LogRecord]) -> list[TimedEvent]:
-        """The outcome of a child that no command waits for, as after a restart, gets the number 0.
+        """Convert inbox messages to events.
 
-        Times never decrease, even after a move to a shard whose clock is behind, because an entry takes the oldest messages.
+        The outcome of a child that no command waits for, as after a restart, gets the command number 0. The times never
+        decrease, even after a move to a shard whose clock is behind, so that sorting keeps the inbox's order.
         """
         commands = {it.row.child: it for it in self._machine.open.values()} if messages else {}
         events, at = [], 0
@@ -507,7 +533,7 @@ class Runner:
         for _, event, _ in events:
             if isinstance(event, wire.CommandEvent):
                 if event.number not in self._machine.open:
-                    continue  # such as a cancelled timer
+                    continue  # the command is already closed, like a cancelled timer
                 self._handled.discard(event.number)
                 if alarm := self._alarms.pop(event.number, None):
                     alarm.cancel()
@@ -546,16 +572,18 @@ class Runner:
             except RaftqError as error:
                 if not inserts:
                     raise
-                # Without the permission ``change``, this worker is an ordinary producer there.
+                # Marking arguments as validated needs the permission ``change`` on the child's queue. Retry without the
+                # mark.
                 if isinstance(error, PermissionDenied) and sum(
                     map(children.drop_validated, inserts)
                 ):
                     continue
                 is_permanent = children.is_permanent(error)
-                if is_permanent and len(inserts) == 1 and not fed:  # nothing else is to blame
+                if is_permanent and len(inserts) == 1 and not fed:
+                    # The request has one child and no events, so that child has caused the refusal.
                     next(iter(inserts)).refusal = store_error(error)
                 elif not await self._note_conflicts(inserts, error, conflicts):
-                    # A refusal must not cost the results of steps, so try with fewer children.
+                    # Retry with fewer children, so that a refused child does not keep step results from being stored.
                     max_children = (len(inserts) + 2) // 4
                     if not (max_children or is_permanent):
                         self._refusal = f"a child cannot be enqueued: {error}"
@@ -565,7 +593,8 @@ class Runner:
 
     def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
         commands, postponed = self._machine.recordable(), set(self._postponed_steps())
-        if not self._machine.decoded.fit(fed):  # their arguments may depend on the rest
+        # Steps and children wait until all validation outcomes are stored, because their arguments may depend on them.
+        if not self._machine.decoded.fit(fed):
             return [command for command in commands if command.kind == "timer"]
         return [command for command in commands if command not in postponed]
 
@@ -575,7 +604,10 @@ class Runner:
         error: RaftqError,
         conflicts: dict[Command, Change | None],
     ) -> bool:
-        """Add the refused children to ``conflicts``, each with the change that resolves it, if any. Return whether there are some."""
+        """Add the children whose keys are in use to ``conflicts``, and return whether there are any.
+
+        Each child is mapped to the change that frees its key, or to None if there is no such change.
+        """
         with_used_key = _with_used_key(inserts, error)
         for command in with_used_key:
             conflicts[command] = (
@@ -586,7 +618,10 @@ class Runner:
         return bool(with_used_key)
 
     async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
-        """Return the journals of the children that resume failed ones. Remove those whose original is no longer kept."""
+        """Return the appends that copy the journals of failed children to the children that resume them.
+
+        If the failed child is no longer kept, its successor is removed from ``inserts``.
+        """
         copies: list[Append] = []
         for command in [command for command in inserts if command.resumes]:
             client = self._services.client
@@ -655,7 +690,7 @@ class Runner:
         return event if command is None else wire.Failed(command.number, store_error(error))
 
     def _with_expendable_result(self, event: wire.Event) -> Command | None:
-        """Return the command of a result that is larger than a failure would be, and that no compensation needs."""
+        """Return the event's command if the event is a large result that no undo needs, and so may be dropped."""
         if isinstance(event, wire.Done) and len(event.result) > SMALL_RESULT_BYTES:
             command = self._machine.open.get(event.number)
             if command is not None and not (command.undo or command.row.undoes):
@@ -698,7 +733,8 @@ class Runner:
 
     async def _begin_work(self) -> None:
         """Start or stop the work of each open command. This is idempotent, so a new claim needs no other recovery."""
-        if self._machine.decoded.unstored:  # the arguments of a retry may depend on them
+        # Wait until all validation outcomes are stored, because the arguments of a retry may depend on them.
+        if self._machine.decoded.unstored:
             return
         now_ms = self._now_ms()
         suspect = self._suspect_step(now_ms)
@@ -740,7 +776,7 @@ class Runner:
         if command.row.refusal is not None:
             self._end_command(wire.Failed(number, command.row.refusal))
         elif command.kind == "enqueue" and command.undo is not None and not child:
-            # The key's holder may have been compensated, so it cannot stand in for this work.
+            # Fail instead of deduplicating, because the job that holds the key may already have been undone.
             error = DependencyError(
                 f"the key of an enqueue with undo= is in use in {command.row.name}:"
                 " catch DependencyError where duplicates are expected"
@@ -758,7 +794,10 @@ class Runner:
             await children.cancel(self._services.client, command)
 
     def _end_attempt(self, output: Output, event: Any) -> None:
-        """If the store is full or the task is lost, the step stays open, as when its entry is refused."""
+        """Queue an attempt's outcome for the journal.
+
+        If its output was refused because the store is full or the task is lost, drop the outcome and end the claim.
+        """
         self._end_command(event)
         if isinstance(event, wire.Retry) and not event.error:
             self._snoozed.add(event.number)
@@ -780,12 +819,13 @@ class Runner:
 
     def _ring(self, command: Command) -> None:
         if command.number in self._machine.open:
-            self._min_now_ms = max(self._min_now_ms, command.at)  # a test's clock may stand still
+            # Advance the time to the alarm's, because a test's clock may stand still.
+            self._min_now_ms = max(self._min_now_ms, command.at)
             self._wakeup.set()
 
 
 def _body_caller(program: Program, services: WorkerServices, task: Task) -> Callable[..., object]:
-    """Return ``call(method, *args)`` for the methods of a machine that execute the body, which a supervisor watches."""
+    """Return ``call(method, *args)``, which runs a machine's method under the supervisor's deadline, if any."""
     if services.shared is None:
         return operator.call
     timeout_s = min(program.timeout_ms / 1_000 or MAX_BODY_S, MAX_BODY_S)

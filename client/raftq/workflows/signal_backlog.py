@@ -10,11 +10,14 @@ import msgspec
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
-# A body does not see dropped and duplicate signals, so it cannot restart because of them.
+# The limit on unread, dropped and duplicate signals in a journal. The last two count because the body never sees them,
+# and so cannot react with a restart.
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
-# Of unread signals. A restart carries them in one request, so these must stay well below that request's limit.
-MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4  # once all have ``MAX_UNREAD_BYTES``
-# Then the body must have asked for a name.
+# The next two limits are for unread signals. A restart carries those over in one request, so the limits must stay well
+# below the maximum request size.
+# The limit per name applies once all unread signals together have ``MAX_UNREAD_BYTES``.
+MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4
+# Above this total, the workflow accepts only names that its body has asked for.
 MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES
 
 
@@ -26,9 +29,9 @@ class SignalBacklog:
     """Counts the signals in one journal that the body has not consumed."""
 
     def __init__(self) -> None:
-        self._bytes_by_name = Counter[str]()  # of the unread ones
+        self._bytes_by_name = Counter[str]()  # the size of the unread signals of each name
         self._unread_bytes = self._discarded_bytes = 0
-        self._asked: dict[str, None] = {}  # the latest comes last
+        self._asked: dict[str, None] = {}  # the names that the body has asked for, the latest last
 
     def add(self, signal: wire.Signal, count: int = 1) -> None:
         """Count an unread signal; with a ``count`` of -1, undo that."""
@@ -55,7 +58,10 @@ class SignalBacklog:
         return [name for name, it in self._bytes_by_name.items() if it >= MAX_BYTES_PER_NAME]
 
     def accepted(self, awaited: Iterable[str]) -> tuple[str, ...] | None:
-        """Return the names for ``Append.only_signals``. Earlier receives count too, because a body may poll."""
+        """Return the value for ``Append.only_signals``, or None to accept all signals.
+
+        Besides ``awaited``, the names of earlier receives count as wanted, because a body may poll for them.
+        """
         if self._unread_bytes + self._discarded_bytes >= MAX_UNCONSUMED_BYTES:
             return ()
         flooded = self.flooded()

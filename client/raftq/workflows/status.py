@@ -1,7 +1,7 @@
 """What a worker stores on a workflow's task for those who watch it: its status, a failing step, and its progress. Pure.
 
-Replay derives all of it, and reads none of it. The node turns the status into a sentence. A failing step becomes the
-task's error, so that whatever reports, counts or requeues a retrying job does the same for the workflow.
+All three are derived from the replayed workflow, and never affect a replay. The node turns the status into a sentence.
+A failing step becomes the task's error, so that tools that report, count or requeue retrying jobs also cover workflows.
 """
 
 from collections.abc import Mapping
@@ -16,10 +16,11 @@ from raftq.wire.journal.entries import MAX_LISTED
 from raftq.workflows.machine import CHILD_KINDS, Command, WorkflowMachine
 from raftq.workflows.signal_types import describe_types
 
-RESTART_WAIT_MS: Final = 10_000  # a restart that waits longer for unawaited work is a problem
-_MAX_STEPS: Final = 10  # distinct names in a status
-_MAX_NAME_CHARS: Final = 200  # of each
-_MAX_DROPPED: Final = 3  # names of signals in a status
+# A restart that waits longer than this for unawaited work is reported as blocked.
+RESTART_WAIT_MS: Final = 10_000
+_MAX_STEPS: Final = 10  # the maximum number of step names in a status
+_MAX_NAME_CHARS: Final = 200  # the maximum length of each step name
+_MAX_DROPPED: Final = 3  # the maximum number of dropped or postponed signal names in a status
 
 
 def failing_steps(machine: WorkflowMachine) -> list[Command]:
@@ -28,7 +29,7 @@ def failing_steps(machine: WorkflowMachine) -> list[Command]:
 
 
 def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
-    """Return the status of a workflow. ``is_held`` says that its worker keeps it, and runs the steps that are due."""
+    """Return the status of a workflow. ``is_held`` means that its worker still holds it, and runs the due steps."""
     commands, counts = machine.open.values(), machine.children
     steps = [it for it in commands if it.kind == "step" and not it.failures]
     running = (it.row.name[-_MAX_NAME_CHARS:] for it in steps if not is_held or it.at <= now_ms)
@@ -68,7 +69,8 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
 
 def fields_of(waits: wire.Waits) -> dict[str, Any]:
     """Return the arguments of ``Task.change`` that store a status. The error begins like that of a failed workflow."""
-    # A step that holds up a restart remains the error, so that a requeue retries it.
+    # A problem becomes the task's error, unless a failing step blocks a restart. That step's error is stored instead,
+    # so that a requeue retries the step.
     if waits.problem is not None and not (
         waits.failing and waits.problem.code == "restart_blocked"
     ):
@@ -80,9 +82,10 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
 
 
 def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[wire.Event]:
-    """Return the events that retry the failing steps, if someone has asked for that since the status ``last`` was stored.
+    """Return events that retry the failing steps now, if an operator has requested that since the status ``last``.
 
-    A schedule clears the task's error, and a requeue also its count. If the step has run since, it has another time.
+    Rescheduling the task clears its error, and a requeue also resets its ``attempt``. If no step has the retry time in
+    ``last`` any more, the step has already run again.
     """
     steps = failing_steps(machine)
     if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):

@@ -24,7 +24,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-MAX_REFUSALS: Final = 100  # after a release; then a body that catches everything is left blocked
+# How often GeneratorExit is raised in a body after its workflow has left the worker. If the body catches all of them,
+# its thread is left blocked.
+MAX_REFUSALS: Final = 100
 
 
 class BodyThread:
@@ -33,7 +35,8 @@ class BodyThread:
     def __init__(self, machine: WorkflowMachine) -> None:
         self._machine = machine
         self._thread: threading.Thread | None = None
-        # To the loop: a function to call there, or None and the body's outcome. Back: a result and an error.
+        # A request is (function to call on the loop, None, None), or (None, result, error) when the body has ended. A
+        # response is (result, error).
         self._requests: SimpleQueue[tuple[Any, Any, BaseException | None]] = SimpleQueue()
         self._responses: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
 
@@ -63,7 +66,8 @@ class BodyThread:
             self._requests.put((None, body(), None))
         except BaseException as error:  # noqa: BLE001 - raised on the loop
             if self._machine.loop.is_closed():
-                error.__traceback__ = None  # its cycle would keep the body's variables in memory
+                # Break the reference cycle that keeps the body's variables in memory.
+                error.__traceback__ = None
             self._requests.put((None, None, error))
 
     def check_caller(self) -> None:
@@ -157,7 +161,7 @@ class Flow(BaseFlow):
     ) -> list[R | Exception]: ...
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""
-        listed = list(items)  # here, because a generator may use the flow
+        listed = list(items)  # iterate in the body's thread, because a generator may use the flow
         return self._await(lambda flow: flow.map(function, listed, **options))
 
     def compensate(self) -> None:
@@ -173,7 +177,9 @@ class Flow(BaseFlow):
         self._await(lambda flow: flow.sleep_until(at))
 
     @overload
-    def receive(self, name: Signal[T, Never], *, timeout: Duration | None = None) -> T: ...  # type: ignore[overload-overlap]
+    def receive(  # type: ignore[overload-overlap]
+        self, name: Signal[T, Never], *, timeout: Duration | None = None
+    ) -> T: ...
     @overload
     def receive(
         self, name: Signal[T, R], *, timeout: Duration | None = None
@@ -183,7 +189,10 @@ class Flow(BaseFlow):
     @overload
     def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = None) -> Any: ...
     def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
-        """Return the value of the oldest unread signal with this name, or the request of an update. Raises TimeoutError."""
+        """Wait for the oldest unread signal with this name, and return its value or ``UpdateRequest``.
+
+        Raises TimeoutError after ``timeout``.
+        """
         return self._await(lambda flow: flow.receive(name, type_, timeout=timeout))
 
     def receive_any(

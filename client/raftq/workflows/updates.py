@@ -1,7 +1,7 @@
 """Typed signals, and updates: signals with a reply. Pure.
 
-A reply is metadata of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats the
-body's calls of ``reply``, but the stored one stands, since its sender may have it.
+A reply is metadata of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats
+the body's calls of ``reply``, but the stored reply wins, because the sender may already have received it.
 """
 
 import weakref
@@ -20,7 +20,7 @@ from raftq.workflows.values import to_raw
 V = TypeVar("V")
 R = TypeVar("R")
 
-MAX_REASON_CHARS: Final = 1_000  # of a rejection
+MAX_REASON_CHARS: Final = 1_000  # the maximum length of the reason for a rejection
 
 
 class SignalTypes(NamedTuple):
@@ -120,7 +120,8 @@ class UpdateRequest(Generic[V, R]):
         try:
             json, meta = pack_validated(value, types_of(self._signal).reply, "the reply")
         except InvalidValue:
-            # In a replay, the clock may have invalidated what was once accepted.
+            # Accept a reply that equals the stored one. During replay, a validator that reads the clock may refuse a
+            # value that it once accepted.
             json, meta, stored = encode(value, "the reply"), {}, self._stored()
             if stored is None or (stored.state, stored.value) != ("replied", to_raw(json)):
                 raise
@@ -147,9 +148,10 @@ class Replies:
     """The updates of one journal and their replies, by the numbers that ``JournalEntry.read`` uses."""
 
     def __init__(self) -> None:
-        self.updates: dict[str, wire.Signal] = {}  # that the body has received
+        self.updates: dict[str, wire.Signal] = {}  # the updates that the body has received
         self.unstored: dict[str, UpdateReply] = {}
-        self.earlier: dict[str, UpdateReply | None] = {}  # from before the restart, by identity
+        # The replies from before the last restart, by the identity of their signals.
+        self.earlier: dict[str, UpdateReply | None] = {}
         self._stored: dict[str, UpdateReply] = {}
         self._open: dict[str, weakref.ref[object]] = {}
 
@@ -160,11 +162,12 @@ class Replies:
         return self._stored.get(number)
 
     def answer(self, number: str, reply: UpdateReply) -> UpdateReply:
-        """Close a request, and return the reply that counts."""
+        """Close a request, and return its effective reply: the stored one if there is one, or else ``reply``."""
         if self._open.pop(number, None) is None:
             raise MisuseError(f"the update {self.updates[number].name} is already answered")
         stored = self._stored.get(number)
-        if stored is not None and stored.state != "unanswered":  # a requeue can still answer that
+        # A stored reply is final, except "unanswered": after a requeue, the body can still answer.
+        if stored is not None and stored.state != "unanswered":
             return stored
         self.unstored[number] = reply
         return reply
@@ -181,7 +184,7 @@ class Replies:
                 self._leave_unanswered(number, reason)
 
     def drop_larger(self, max_bytes: int, reason: str) -> None:
-        """Leave the updates unanswered whose unstored replies exceed a size."""
+        """Drop the unstored replies that exceed ``max_bytes``, and mark their updates as unanswered."""
         for number in [it for it, reply in self.unstored.items() if size_of(reply) > max_bytes]:
             del self.unstored[number]
             self._leave_unanswered(number, reason)
@@ -206,7 +209,7 @@ class Replies:
             self.unstored.pop(number, None)
 
     def carried(self, identities: Iterable[str]) -> dict[str, UpdateReply]:
-        """Return what a restart keeps for the updates among these signals. The first ones keep their values."""
+        """Return the replies that a restart keeps for these signals. Beyond a total size, the rest become "expired"."""
         known = dict(self.earlier)
         for number, signal in self.updates.items():
             known[signal.identity()] = self._stored.get(number, UpdateReply("unanswered"))

@@ -18,20 +18,21 @@ from raftq.model.values import encode_json, encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
-# An outline shows only so much of a value.
+# The limits of an outline: the short form of a call's arguments that the journal stores.
 _OUTLINE_DEPTH: Final = 3
 _OUTLINE_KEYS: Final = 20
 _OUTLINE_ITEMS: Final = 3
 _OUTLINE_CHARS: Final = 60
-_OUTLINE_BYTES: Final = 1_000  # so the commands of an entry fit into it
+_OUTLINE_BYTES: Final = 1_000  # small enough for all commands of an entry to fit into the entry
 
 
 # --- calls --------------------------------------------------------------------------------------
 
 
 def label_of(value: object) -> str:
-    """Return what stands for an object that is not JSON. A row of an ORM is identified by its primary key."""
-    fields = getattr(value, "__dict__", {})  # not ``getattr``, which may query a database
+    """Return a placeholder for an argument that is not JSON. For a row of an ORM, it includes the primary key."""
+    # Read ``__dict__`` directly, because accessing an attribute of a row may query its database.
+    fields = getattr(value, "__dict__", {})
     key = fields.get("pk", fields.get("id"))
     return f"<object {key}>" if isinstance(key, int) else "<object>"
 
@@ -74,7 +75,7 @@ def outlines_match(recorded: Any, asked: Any) -> bool:
         )
     if isinstance(recorded, list) and isinstance(asked, list):
         return len(recorded) == len(asked) and all(map(outlines_match, recorded, asked))
-    # A new field can cost an outline a level, and a list at the last level is only its length.
+    # A new field can make an outline one level shallower, which reduces a list to its length. So compare that form too.
     return bool(
         recorded == asked or _outline(recorded, 0) == asked or recorded == _outline(asked, 0)
     )
@@ -88,7 +89,7 @@ def digest_of(arguments: Mapping[str, Any], objects: Iterable[object] = ()) -> s
 
 
 def captured_by(function: Any) -> list[object]:
-    """Return the objects that a function brings along: a method's ``self``, a closure's variables, and defaults."""
+    """Return the objects that a function captures: a method's ``self``, a closure's variables, and defaults."""
     if inspect.ismethod(function):
         return [function.__self__]
     if not isinstance(function, FunctionType):

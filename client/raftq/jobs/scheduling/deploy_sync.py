@@ -1,4 +1,4 @@
-"""Store the function records, schedules and queue limits that a worker's code defines, unless another worker runs newer code.
+"""Store the function records, schedules and queue limits of a worker's code, unless another worker runs newer code.
 
 During a deploy, workers with old and new code run concurrently, and any of them can start last. The newest code that
 some worker still runs decides. So old code overwrites nothing during a deploy, but takes over some minutes after a
@@ -13,8 +13,9 @@ A stub (``external=True``) competes only with other stubs: an implementation rep
 replaces an implementation's. Fields of the record that a later version of raftq has written are kept.
 
 The record also has the values that code has last stored in the queue's settings. If the queue has another value, an
-operator has set it, and it lasts until the code's value changes. A record and a setting cannot be written atomically. So
-a changed value leaves the record before it is written, and enters it afterwards: after a crash, it is written again.
+operator has set it, and it lasts until the code's value changes. A record and a setting cannot be written atomically.
+So the worker removes a changed value from the record, writes the setting, and then records the new value. After a crash
+in between, the setting is written again.
 """
 
 import asyncio
@@ -54,7 +55,7 @@ MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 
-# The queue settings that code can write, each with the argument of ``raftq queues set`` that takes it back.
+# The queue settings that code can write, each with the value for ``raftq queues set`` that resets it.
 _RESETS: Final = {
     **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group", "burst"), 0),
     "batch_size": 0,
@@ -275,7 +276,7 @@ def _record_id(name: str) -> str:
 
 def _decode_doc(doc: Doc | None) -> FunctionRecord:
     """Decode a record. A missing or invalid one means that the earlier code has declared nothing."""
-    with suppress(msgspec.ValidationError):  # other programs can write there
+    with suppress(msgspec.ValidationError):  # other programs can write invalid docs
         if doc is not None:
             return msgspec.convert(doc.value, FunctionRecord)
     return FunctionRecord()
@@ -289,9 +290,10 @@ def _settings_in_code(function: JobDefinition) -> dict[str, Any]:
 
 
 async def write_settings(client: AsyncClient, functions: Declared) -> Declared:
-    """Store the settings that the code declares, given those that it has stored before. Return the newly stored ones.
+    """Store the settings that the code declares, and return the newly stored ones.
 
-    A setting that an operator has changed since is kept, as is one that only the queue has. The log names both kinds.
+    ``functions`` maps each function to the settings that code has stored before. A setting that an operator has changed
+    since is kept, as is a setting that the code does not declare. Both cause a warning.
 
     Raises:
         PermissionDenied: there are limits to store, and the token may not read or change the settings.
@@ -320,7 +322,8 @@ async def _write_settings_of(
     queue = function.queue
     row = rows.get(queue, Settings(pattern=queue))
     current = {name: value for name, value in asdict(row).items() if value is not UNSET}
-    if not spec_of(function).config.is_external:  # otherwise other code may set them
+    # For a stub, extra settings are expected, because the function's implementation may set them.
+    if not spec_of(function).config.is_external:
         _warn_about_extra_settings(function, current)
     _warn_about_overrides(queue, stored, current)
     wanted = _settings_in_code(function)

@@ -1,7 +1,7 @@
-"""Declare the schedules of ``@app.job`` and ``@app.workflow``. The nodes run them, and keep their state, such as a pause.
+"""Declare the schedules of ``@app.job`` and ``@app.workflow``. The nodes run them and keep their state.
 
-Current code without a function's schedule deletes it, unless an operator has paused it. If the function is gone too, no
-worker declares the schedule any more, and the nodes delete it after a week.
+If the current code has a function but not its schedule, the worker deletes the schedule, unless an operator has paused
+it. If the function is gone too, no worker declares the schedule any more, and the nodes delete it after a week.
 """
 
 from collections.abc import Collection
@@ -16,7 +16,7 @@ from raftq.wire.schedules import Schedule
 
 
 def request_for(function: JobDefinition, times: Schedule, **fields: Any) -> SetScheduleRequest:
-    """Return the request that sets a schedule of a function, with those of the other ``fields`` that are not None."""
+    """Return the request that sets a function's schedule. ``fields`` are added to it, unless they are None."""
     fields |= {"start": times.start_ms, "end": times.end_ms}
     return SetScheduleRequest(
         queue=function.queue,

@@ -1,4 +1,4 @@
-"""Pair the parts of a value with their JSON, to adjust what a library has written, or to find what it has left out. Pure."""
+"""Pair the parts of a value with their JSON, to adjust a library's output or find omitted fields. Pure."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,7 +11,7 @@ from raftq.jobs.serialization.records import accepted_keys, compared_field_names
 
 
 def sort_sets(value: Any, json: Any) -> None:
-    """Sort the lists that stand for sets in ``json``, the encoded ``value``, so that a node recognizes a signal's retry.
+    """Sort the lists that encode sets in ``json``, the encoded ``value``, so that a retried signal has equal JSON.
 
     The order of a set differs between processes, and the node cannot tell its JSON from that of a list.
     """
@@ -31,13 +31,13 @@ def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
 def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
     """Yield each record and field that got its default when ``value`` was read from ``json``.
 
-    It skips sets, which do not have the order of their JSON once they are read.
+    Sets are skipped, because their items cannot be paired with the JSON by position.
     """
     return ((record, name) for record, name, _ in _omissions(value, json))
 
 
 def renamed_fields(value: Any, json: Any) -> list[tuple[Any, str]]:
-    """Return each model and field that a validator has filled, where ``json`` has a key that the model has lost."""
+    """Return each (model, field) that a validator has probably filled from a key that the model no longer has."""
     return [
         (record, name)
         for record, name, keys in _omissions(value, json)
@@ -70,7 +70,7 @@ def _omissions(value: Any, json: Any) -> Iterator[tuple[Any, str, dict[str, Any]
 
 
 def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[tuple[Any, Any]]:
-    """Yield each part that is an array or an object in JSON, the innermost first."""
+    """Yield (part, JSON) for each part of ``value`` that is encoded as an array or an object, the innermost first."""
     if isinstance(json, list | tuple | dict) and not isinstance(value, skipped):
         for part, encoded in _parts_of(value, json):
             yield from _aligned(part, encoded, skipped)

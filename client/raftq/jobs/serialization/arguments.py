@@ -1,8 +1,8 @@
 """Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
 
-Any program can write and read such an object: ``{"to": "ada@example.org"}``. What JSON cannot express, such as
-the name of a time zone, is in the job's header. So is which arguments were given by position, but only for a function
-with a decorator: no other can tell the difference, and a header costs each job memory and time.
+Any program can write and read such an object: ``{"to": "ada@example.org"}``. What JSON cannot express, such as the name
+of a time zone, is in the job's header. For a decorated function, the header also says which arguments were positional.
+Other functions cannot tell the difference, so their jobs are spared the cost of a header.
 
 Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
 once more at the first use.
@@ -44,7 +44,7 @@ _DECORATOR_ADVICE: Final = (
 
 
 class Result:
-    """Encodes and decodes the results of one function, by its return type hint. A workflow's step needs no more."""
+    """Encodes and decodes the results of one function, by its return type hint. Workflow steps use this class."""
 
     is_external = False  # whether another program makes the results
 
@@ -91,7 +91,8 @@ class Result:
         try:
             return codec.pack_validated(result, self._result_type, _RESULT)
         except TypeError as error:
-            encode(result, "the result")  # raises if the type hint is not to blame
+            # If the result is not JSON-serializable at all, raise that error instead of blaming the type hint.
+            encode(result, "the result")
             raise TypeError(f"the result does not match its type hint: {error}") from error
         except Exception as error:  # from a validator or a property
             raise TypeError(f"the result cannot be stored: {error!r}") from error
@@ -118,7 +119,7 @@ class Arguments(Result):
     """
 
     _types: dict[str, Any]  # the type to decode each parameter as; set by _read_hints
-    _scalar_types: dict[str, type]  # of the plain parameters that have such a hint
+    _scalar_types: dict[str, type]  # the parameters with a scalar type hint, for the fast path
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._signature = signature_of(function)
@@ -145,7 +146,8 @@ class Arguments(Result):
                 check_hint(type_, name)
         except TypeError as error:
             raise TypeError(f"{error}{self._advice}") from error.__cause__
-        except Exception as error:  # such as from the marker of an injected parameter
+        except Exception as error:
+            # For example, a dependency-injection marker in a hint has raised.
             error.add_note(f"raftq has read the type hints{self._advice}")
             raise
         plain = self._types.items() if self._plain_names else ()
@@ -280,7 +282,7 @@ class Arguments(Result):
         values: dict[str, Any] = {}
         for name, it in self._parameters:
             if name in document:
-                # Any producer can write ``meta``, so it must not switch validation off.
+                # Take "validated" only from ``header.validated``: any producer can write ``meta``.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
                 values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
@@ -302,7 +304,7 @@ class Arguments(Result):
             if it.kind is _VAR_KEYWORD:
                 named |= self._checked_keywords(name, value)
             elif it.kind is _POSITIONAL_ONLY or (it.kind is _VAR_POSITIONAL and value):
-                # This cannot go by name, so neither can the parameters before it.
+                # This argument must be positional, so all parameters before it must be too.
                 skipped = self._parameters[len(positional) : index]
                 positional += [named.pop(each, before.default) for each, before in skipped]
                 positional += value if it.kind is _VAR_POSITIONAL else [value]
@@ -313,7 +315,7 @@ class Arguments(Result):
         return positional, named
 
     def _checked_keywords(self, name: str, keywords: dict[str, Any]) -> dict[str, Any]:
-        """Return the items of the parameter ``**name``. One that set a declared parameter would evade its type hint."""
+        """Return the items of ``**name``. Refuse a key that names a declared parameter, and so evades its type hint."""
         for each, it in self._parameters:
             if each in keywords and it.kind in {_POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY}:
                 raise TypeError(f"{name} repeats the argument {each}")
@@ -321,7 +323,9 @@ class Arguments(Result):
 
 
 class ItemArguments(Arguments):
-    """For a function of a list: a job has the argument ``item``, and it and the result have the types of the elements.
+    """The codec of a batch job. Each job has one argument, ``item``.
+
+    The types of the item and of the result are the element types of the function's list argument and return type.
 
     Raises:
         TypeError: as for ``Arguments``, or the function does not take one list.
@@ -356,7 +360,7 @@ class ItemArguments(Arguments):
 
 
 def _unwrapped(hint: Any) -> Any:
-    """Return what a ``type`` statement names."""
+    """Resolve an alias from a ``type`` statement. Return any other hint unchanged."""
     return getattr(hint, "__value__", hint)
 
 
@@ -369,7 +373,7 @@ def _options_of(hint: Any) -> tuple[Any, ...]:
 
 
 def _elements_of(hint: Any) -> tuple[Any, ...]:
-    """Return the type of a list's elements as the only item, or () if ``hint`` is not that of a list."""
+    """Return ``(T,)`` for a hint such as ``list[T]``, or () if the hint is not a list."""
     hint = _unwrapped(hint)
     if get_origin(hint) is Annotated:
         return _elements_of(get_args(hint)[0])
@@ -377,7 +381,7 @@ def _elements_of(hint: Any) -> tuple[Any, ...]:
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
-    """Refuse an object that was encoded as a string, a dict or a list. Without its type hint, it would arrive in that form.
+    """Refuse an object that was encoded as a string, dict or list. Without a type hint, it cannot be restored.
 
     The items of a list or dict are not checked.
     """

@@ -19,11 +19,11 @@ from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 from raftq.worker.outcomes.error_text import format_error
 
 NOT_JSON: Final = object()
-# A step's closure or an exception may refer to a model's weights, which are too large to convert.
+# Do not convert arrays: a step's closure or an exception may refer to huge ones, such as a model's weights.
 _HOOK: Final = partial(encode_custom, arrays=False)
 MAX_ERROR_FIELDS: Final = 20
 MAX_RESPONSE_BYTES: Final = 1_000
-# Raised in a workflow's body, these would steer the interpreter or the worker instead of reporting a failure.
+# These exceptions are never rebuilt. In a workflow's body, they would act as control flow instead of as a failure.
 _CONTROL_FLOW: Final = (
     StopIteration,
     GeneratorExit,
@@ -37,7 +37,7 @@ _CONTROL_FLOW: Final = (
 
 
 def name_of(function: Any) -> str:
-    """Return the qualified name of a function or class. It has the module, because two can have a ``charge``."""
+    """Return ``module.qualname`` for a function or class. The module distinguishes functions with the same name."""
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"
 
@@ -89,7 +89,7 @@ def store_error(error: BaseException) -> StoredError:
 
 
 def _status_and_body(response: object) -> tuple[int, str] | None:
-    """Read a response of httpx or requests. Their public ``text`` could raise, or block to download the body."""
+    """Return the status and body of an httpx or requests response. Avoid ``text``, which can raise or block."""
     fields = getattr(response, "__dict__", {})
     status, content = fields.get("status_code"), fields.get("_content")
     if not (isinstance(status, int) and status in range(1_000)):
@@ -110,8 +110,8 @@ def _small_json(value: object) -> Any:
 def load_error(stored: StoredError) -> Exception:
     """Rebuild an exception as the most specific of its classes that is loaded.
 
-    A task chooses the classes and the fields. So this imports nothing, runs no constructor that is written in Python,
-    and sets only fields that hold data.
+    The classes and fields are untrusted input from a task. So this imports nothing, runs no constructor that is written
+    in Python, and sets only fields that hold data.
     """
     args = deepcopy(stored.args)
     loaded = loaded_exceptions(stored.classes)
@@ -145,7 +145,7 @@ def _holds_data(kind: type[Exception], name: str, value: object) -> bool:
 
 
 def loaded_exceptions(names: Collection[str]) -> dict[str, type[BaseException]]:
-    """Return the loaded exception classes among these qualified names, by name. Of equal ones, the newest counts."""
+    """Map these qualified names to the loaded exception classes. If two classes share a name, the newer one wins."""
     short_names = {name.rpartition(".")[2] for name in names}
     classes: list[type[BaseException]] = [BaseException]
     for kind in classes:

@@ -6,8 +6,8 @@ their unions. A reader refuses a value in which one class has lost an instance t
 old name is in none of the reader's unions, and the new name was in none of the writer's. A class that only one
 side has may have moved, so it is compared by its name alone.
 
-Counts keep the meta small, and permit a validator to sort a list. They miss two classes that trade equally many instances
-within one field.
+Counts keep the meta small, and permit a validator to sort a list. They miss two classes that trade equally many
+instances within one field.
 """
 
 from collections import Counter, defaultdict
@@ -43,7 +43,8 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
         return
     read = Counter(found)
     for record, field in omitted_fields(value, json):
-        if field not in getattr(record, "model_fields_set", ()):  # a default, and no migration
+        # Do not count the classes in a field's default value. A value that a migration has set does count.
+        if field not in getattr(record, "model_fields_set", ()):
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]
             )

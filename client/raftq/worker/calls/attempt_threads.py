@@ -1,12 +1,13 @@
 """Keep an interrupted attempt open while its calls run in other threads, so that its retry does not overlap with them.
 
-A cancellation ends the ``await`` of a thread, but not the thread. Python does not say for whom a thread works, so this
-module wraps two means by which libraries hand a call to one:
+A cancellation ends the ``await`` of a thread, but not the thread. Python does not record on whose behalf a thread
+works, so this module wraps the two ways in which libraries pass a call to a thread:
 
     an executor   ``submit`` records the future: ``asyncio.to_thread``, ``run_in_executor``, asgiref
     a queue       ``Queue.put`` records the ``contextvars.Context`` in which a pool of its own runs the call: anyio
 
-A thread that the function starts, or a call that it abandons by itself, is the application's: it may never end.
+The attempt does not wait for threads that the function starts directly, or for calls that it abandons without being
+interrupted, because these may never end.
 """
 
 import asyncio
@@ -32,10 +33,11 @@ class AttemptThreads:
     def __init__(self) -> None:
         self.is_interrupted = False  # set by the code that interrupts the function
         self.futures: set[futures.Future[Any]] = set()
-        self.contexts: WeakValueDictionary[int, Context] | None = None  # by identity; rarely needed
+        # The contexts that the attempt has passed to thread pools, by ``id``. Created on demand.
+        self.contexts: WeakValueDictionary[int, Context] | None = None
 
     def call(self, function: Callable[..., Any], /, *args: Any) -> Any:
-        """Call a ``def`` function, in a context of its own."""
+        """Call a ``def`` function, and wait for its threads if it is interrupted. Call this in a separate context."""
         _current.set(self)
         try:
             return function(*args)
@@ -44,11 +46,15 @@ class AttemptThreads:
                 time.sleep(POLL_S)
 
     async def await_(self, work: Awaitable[Any]) -> Any:
-        """Await a function, in an asyncio task of its own. Only a second cancellation ends the wait for its threads."""
+        """Await ``work``, and wait for its threads if it is interrupted. Call this in a separate asyncio task.
+
+        Only a second cancellation ends that wait.
+        """
         _current.set(self)
         try:
             result = await work
-        except (Exception, asyncio.CancelledError):  # a coroutine that is closed cannot wait
+        except (Exception, asyncio.CancelledError):
+            # GeneratorExit is not caught, because a coroutine that is being closed cannot await.
             await self._wait()
             raise
         if self.is_interrupted:
@@ -77,8 +83,8 @@ def _is_entered(context: Context) -> bool:
 def watch_threads() -> None:
     """Wrap the methods that hand work to threads, once in a process. Outside of an attempt, they work as before."""
     for executor in (futures.ThreadPoolExecutor, futures.ProcessPoolExecutor):
-        executor.submit = _recording_future(executor.submit)  # type: ignore[method-assign] # see above
-    queue.Queue.put = _recording_context(queue.Queue.put)  # type: ignore[method-assign] # likewise
+        executor.submit = _recording_future(executor.submit)  # type: ignore[method-assign] # a deliberate patch
+    queue.Queue.put = _recording_context(queue.Queue.put)  # type: ignore[method-assign] # a deliberate patch
 
 
 def _recording_future(submit: Any) -> Any:

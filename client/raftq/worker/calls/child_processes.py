@@ -9,21 +9,22 @@ from typing import Final
 
 from raftq.platforms import parents
 
-TERM_S: Final = 3.0  # between SIGTERM and SIGKILL
+TERM_S: Final = 3.0  # the time between SIGTERM and SIGKILL
 # How long to wait after SIGKILL, which a process in a system call may not obey at once.
 _KILL_S: Final = 0.5
 _POLL_S: Final = 0.02
 
 
 class ChildProcesses:
-    """The descendants of this process, except the children that it has when this object is created, and theirs."""
+    """The descendants of this process, except for children that predate this object, and their descendants."""
 
     def __init__(self) -> None:
         self._spared = {pid for pid, parent in parents().items() if parent == os.getpid()}
-        self._found: set[int] = set()  # remembered, because their parents can end first
+        # The descendants found so far. They are remembered, because an orphan can no longer be traced to this process.
+        self._found: set[int] = set()
 
     async def end(self) -> None:
-        """Send SIGTERM to all of them, and SIGKILL to those that are left after ``TERM_S``. Wait until they are gone."""
+        """Send SIGTERM to the processes, and SIGKILL to those left after ``TERM_S``. Wait until they are gone."""
         for number, limit_s in ((signal.SIGTERM, TERM_S), (signal.SIGKILL, _KILL_S)):
             deadline_s = time.monotonic() + limit_s
             signalled: set[int] = set()

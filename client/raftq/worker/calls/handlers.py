@@ -35,10 +35,10 @@ class RunningSteps(Protocol):
     """The steps that a workflow's handler is running."""
 
     def is_stuck(self) -> bool:
-        """Return whether all of them still run long after their interruption."""
+        """Return whether all running steps were interrupted long ago, and have not ended."""
 
     def abandon(self) -> None:
-        """Record the stuck steps as failed. Only for a worker that is about to exit: a retry can then begin."""
+        """Record the stuck steps as failed. This lets their retries begin, so call it only just before the exit."""
 
 
 _DEFAULT_LIMITS: Final = NodeLimits()
@@ -58,8 +58,9 @@ class HandlerChannel:
     """What a running handler and its worker tell each other. Any thread of the handler may use it.
 
     It shares no lock, not even that of a ``threading.Event``. A thread that is interrupted right after acquiring a lock
-    never releases it, and the event loop would then block forever. So each thread that waits blocks on a lock of its own.
-    A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait forever.
+    never releases it, and the event loop would then block forever. So each thread that waits blocks on a lock of its
+    own. A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait
+    forever.
     """
 
     __slots__ = (
@@ -90,16 +91,16 @@ class HandlerChannel:
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
         self.on_id_conflict: HandlerFunction | None = None
-        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
+        """Called instead of the worker's ``on_dependency`` if a commit fails only because of conflicting inserts."""
         self.after_commit: Callable[[Any, BaseException | None], None] | None = None
-        """Called in a thread with the kind and the error of the ``Completion`` that is stored. The run ends after it."""
+        """Called in a thread after a successful commit, with the ``Completion``'s kind and error. Then the run ends."""
         self.call: Callable[..., Any] = call_directly
         """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
         self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
-        self.node_limits = _DEFAULT_LIMITS  # likewise
+        self.node_limits = _DEFAULT_LIMITS  # set by ``TaskRun``
         self.streams: list[StreamWriter] = []  # see ``stream_writer``
         self.steps: RunningSteps | None = None
         self.has_progressed = False  # whether this run of a job has set its progress
@@ -136,12 +137,12 @@ class HandlerChannel:
     def change_contents(
         self, value: object = UNSET, job_header: dict[str, Any] | None = None
     ) -> None:
-        """Have a new value or job header written. A handler sets only one of the two."""
+        """Set a new value or job header for the write loop to store. A handler uses only one of the two."""
         self.latest_contents = Contents(value, job_header)
         self._wake()
 
     def change_status(self, fields: Mapping[str, Any]) -> None:
-        """For a workflow's runner: have these arguments of ``Task.change`` written like a value, but not by the commit."""
+        """Set a workflow's status, as arguments of ``Task.change``. The write loop stores it; the commit does not."""
         self.latest_status = fields
         self._wake()
 
@@ -277,7 +278,7 @@ async def _catch_system_exit(attempt: AttemptThreads, work: Awaitable[Any]) -> A
 
 
 def uses_context_call(handler: HandlerT) -> HandlerT:
-    """Mark a handler that runs the user's function through ``HandlerChannel.call``, so that only that call is interrupted."""
+    """Mark a handler that calls the user's function through ``HandlerChannel.call``. Only that call is interrupted."""
     setattr(handler, _USES_CONTEXT_CALL, True)
     return handler
 

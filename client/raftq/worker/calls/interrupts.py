@@ -55,7 +55,8 @@ class InterruptibleCall:
         if self._reason is not None:
             _release_log_handlers()
         if result is _NO_RESULT:
-            reason = self._reason or FunctionStopped()  # None if the function has raised it itself
+            # ``_reason`` is None if the function has raised ``FunctionStopped`` itself.
+            reason = self._reason or FunctionStopped()
             self._reason = None  # part of the reference cycle below
             try:
                 raise reason.with_traceback(traceback) from None
@@ -70,7 +71,8 @@ class InterruptibleCall:
             return
         self._reason = reason
         if self._thread and self._gate.acquire(blocking=False):
-            self.was_caught = _raise_in_thread(self._thread, FunctionStopped)  # unless ``run`` does
+            # Assume that the function catches the exception. ``run`` resets the flag if the exception reaches it.
+            self.was_caught = _raise_in_thread(self._thread, FunctionStopped)
             self._gate.release()
 
 

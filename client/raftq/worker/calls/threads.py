@@ -24,7 +24,7 @@ _Call: TypeAlias = Callable[[], object]
 _QueuedCall: TypeAlias = tuple[_Call, asyncio.Future[Any], str]  # function, future, thread name
 # A call's future, and what the call has returned or raised.
 _Result: TypeAlias = tuple[asyncio.Future[Any], object, BaseException | None]
-_pools: Final[set["DaemonThreads"]] = set()  # of all event loops, until they are stopped
+_pools: Final[set["DaemonThreads"]] = set()  # the running pools of all event loops
 
 
 async def wait_for_threads(timeout_s: float) -> bool:
@@ -53,7 +53,7 @@ class DaemonThreads:
         self.loop = asyncio.get_running_loop()
         # The unfinished calls that ``wait_for_threads`` has not waited for yet.
         self.unawaited: set[asyncio.Future[Any]] = set()
-        self.has_new_results = False  # since the last ``wait_for_threads``
+        self.has_new_results = False  # whether a call has ended since the last ``wait_for_threads``
 
         # Calls on their way to the threads. The lock guards this group.
         self._lock = threading.Lock()
@@ -91,7 +91,8 @@ class DaemonThreads:
         """Drop the queued calls, and let each thread end after its current call. Does not wait."""
         _pools.discard(self)
         with self._lock:
-            self._queued.clear()  # otherwise a thread could start another that never ends
+            # Without this, a thread could start another thread for a queued call, and nothing would stop the new one.
+            self._queued.clear()
             for _ in range(self._thread_count):
                 self._wakeups.put(False)
 
@@ -139,7 +140,7 @@ class DaemonThreads:
             error = RuntimeError(f"the handler raised {stopped!r}")
         except BaseException as raised:  # noqa: BLE001 - every exception is passed to the future
             error = raised
-        # Count as seeking before the result is posted, so that a call which follows from it wakes no other thread.
+        # Count this thread as seeking before it posts the result, so that the next call need not wake another thread.
         with self._lock:
             self._seeking_count += 1
         self._post_result(future, result, error)

@@ -1,7 +1,7 @@
 """Renew leases in a thread while a handler blocks the event loop.
 
-:mod:`raftq.worker.leases.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block that loop,
-so the thread is always one of the operating system.
+:mod:`raftq.worker.leases.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block the
+event loop, so this module always uses a native thread.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ class FallbackRenewer:
     """A thread that watches the leases of one worker. Create it in the worker's event loop.
 
     ``open_client`` returns another client with the worker's claimant name, because the worker's own client needs the
-    blocked loop. ``advice`` ends the warning about it.
+    blocked loop. ``advice`` is appended to the warning about the blocked loop.
     """
 
     def __init__(

@@ -12,7 +12,8 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
-# Short, because the caller may want other queues by now. Not 0: only a claim that waits is withdrawn when cancelled.
+# How long a retried claim waits. It is short, because the caller may want other queues by now. It is not 0, because the
+# client withdraws a cancelled claim only if that claim waits.
 RETRY_WAIT_S: Final = 0.1
 READY_WAIT_S: Final = 0.001
 
@@ -40,10 +41,10 @@ class Claims:
     ) -> list[Task]:
         """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
 
-        With ``ready``, which are some of the queues, claim only from those, and hardly wait.
+        If ``ready``, a subset of ``queues``, is given, claim only from those queues, with a minimal wait.
 
-        The retry is abandoned if this call is cancelled, or if the caller has dropped one of its queues. Without queues,
-        it only notices an outage.
+        The retry is abandoned if this call is cancelled, or if ``queues`` no longer has all queues of that claim. If
+        ``queues`` is empty, the call only checks that the cluster responds, and sleeps.
 
         Raises:
             RaftqError: the claim has failed. The caller backs off before it calls again.

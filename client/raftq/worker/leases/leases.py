@@ -15,8 +15,9 @@ For example, a task is claimed for 30 s at version 1. After 15 s, a renewal make
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
 another worker has the task, the lease is lost: the handler is told to stop, and nothing is committed.
 
-A large commit or write can take longer than a lease, and cannot be renewed on its way. So a worker sends one at a time,
-and extends its leases first (``upload``). Those that wait keep their usual leases, which expire soon after a crash.
+A large commit or write can take longer than a lease, and its leases cannot be renewed while it is in flight. So a
+worker sends one such request at a time, and extends its leases first (``upload``). Requests that wait for their turn
+keep normal leases, which expire soon after a crash.
 
 A handler continues after ``Context.change_value``, and its latest value is written at most once in ``WRITE_S``. The
 write loop batches the values of several tasks into one request (``ValueWrites``), and records the new versions as after
@@ -120,7 +121,7 @@ class Lease:
         self.context = Context(task, wake_writer)
         self.channel = channel_of(self.context)
         self.end_reason: EndReason | None = None
-        self.is_cancelled = False  # if so, it is still renewed, but no more values are written
+        self.is_cancelled = False  # a cancelled task is still renewed, but gets no new values
 
         # The length of the lease at the claim or the last renewal, and times by the worker's monotonic clock.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
@@ -136,7 +137,7 @@ class Lease:
 
         # Set by ``ValueWrites``.
         self.written = UNCHANGED  # the last contents from the handler that were written or refused
-        self.written_status: object = None  # likewise
+        self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
 
         # Set by the task's ``TaskRun``.
@@ -209,7 +210,8 @@ class LeaseRenewer:
         self._leases: dict[str, Lease] = {}  # by task id
         self._watched: set[str] = set()  # task ids
         self._request_done = asyncio.Event()  # wakes ``pin`` after a renewal, write or fallback
-        self._last_upload: asyncio.Future[None] | None = None  # the end of the last one in line
+        # Completes when the last queued upload has ended.
+        self._last_upload: asyncio.Future[None] | None = None
 
         # The fallback thread.
         self._fallback_began_s = 0.0
@@ -219,7 +221,7 @@ class LeaseRenewer:
         # The two loops sleep on these alarms.
         self._renewal_alarm = Alarm(clock)
         self._write_alarm = Alarm(clock)
-        self._is_wakeup_scheduled = False  # by a handler's thread, for the write loop
+        self._is_wakeup_scheduled = False  # whether a handler's thread is waking the write loop
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()  # the thread of the event loop
         self._running: set[asyncio.Task[None]] = set()  # see ``_spawn``
@@ -231,7 +233,8 @@ class LeaseRenewer:
     def hold(self, task: Task, claimed_s: float | None = None) -> Lease:
         """Start renewing the lease of a task that was claimed at that monotonic time, or just now."""
         now = self._clock.monotonic() if claimed_s is None else claimed_s
-        # The node cannot always refuse the earlier handler: after a restore, both claims may have the same version.
+        # If this worker still runs an earlier claim of the task, stop that run. The node might accept its commit,
+        # because after a restore both claims can have the same version.
         if (earlier := self._leases.get(task.id)) is not None and not earlier.is_pinned:
             self._mark_lost(earlier, "reclaimed")
         lease = Lease(task, now, self._wake_for_value)
@@ -302,7 +305,7 @@ class LeaseRenewer:
         job_header: dict[str, Any],
         commit: Callable[[Change], Awaitable[Exception | None]],
     ) -> bool:
-        """Write a job's header now, in a request that ``commit`` sends, and whose error it returns.
+        """Write a job's header as part of the caller's request. ``commit`` sends it, and returns its error or None.
 
         Return False if no such request was applied. The header is then written later, like any other.
         """
@@ -342,14 +345,14 @@ class LeaseRenewer:
             if previous is not None:
                 await self._renew_until(previous, leases)
             before = {lease: lease.expires_at for lease in leases}
-            # A task that another client has changed is only read again, so it needs another renewal.
+            # Try twice: if another client has changed a task, the first renewal only learns its new version.
             for _ in range(2):
                 if left := [it for it in self._held(leases) if it.expires_at == before[it]]:
                     await self._spawn(self._renew(left, upload_timeout_s(size_bytes)))
             await send()
         finally:
             own.set_result(None)
-            # If the run goes on, the next renewal comes as usual, and shortens the lease again.
+            # Restore the normal renewal times. If the run continues, its next renewal shortens the lease again.
             for lease, granted_s in usual_s.items():
                 lease.granted_s = granted_s
                 lease.expires_at = min(lease.expires_at, self._clock.monotonic() + granted_s)
@@ -453,20 +456,23 @@ class LeaseRenewer:
         self._spawn(self._renew(batch)).add_done_callback(partial(self._end_request, batch))
 
     def watch(self, task: Task) -> None:
-        """Notice another client's change of a held task, such as its cancellation, long before the next renewal."""
+        """Poll a held task, to notice a cancellation or another client's change long before the next renewal."""
         if not self._watched:
             self._spawn(self._read_watched())
         self._watched.add(task.id)
 
     async def _read_watched(self) -> None:
-        """A read needs no log entry. What a change means is left to a renewal."""
+        """Poll the watched tasks, and renew those that have changed, which reveals a cancellation or a lost lease.
+
+        Polling uses reads, because unlike renewals they need no log entry.
+        """
         while self._watched:
             await self._clock.sleep(WATCH_S)
             leases = [lease for lease in self._idle_leases() if lease.task.id in self._watched]
             for at in range(0, len(leases), MAX_BATCH):
                 batch = {(it.task.id, it.task.version): it for it in leases[at : at + MAX_BATCH]}
                 ids = [id_ for id_, _ in batch]
-                with suppress(RaftqError):  # the renewals report it
+                with suppress(RaftqError):  # a lasting error also hits the renewals, which log it
                     for task in await self._client.tasks(id=ids, limit=len(ids), omit_values=True):
                         batch.pop((task.id, task.version), None)
                     if changed := [lease for lease in batch.values() if lease.is_idle()]:
@@ -638,7 +644,8 @@ class LeaseRenewer:
             text = "task %s of %s was %s: its handler has to stop%s"
             _log.warning(text, task.id, task.queue, cause, advice)
             lease.end("lost")
-        elif lease.is_pinned:  # after a shutdown; otherwise its commit would be retried forever
+        elif lease.is_pinned:
+            # The drain has already ended this lease. Mark it as lost, so that its commit is not retried forever.
             lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
@@ -657,7 +664,7 @@ def _remaining_s(task: Task) -> float:
 class _Write(NamedTuple):
     lease: Lease
     change: Change
-    contents: Contents  # the latest of the handler, even if an earlier change has written it
+    contents: Contents  # the handler's latest contents, even if they are already written
     status: object
 
     def mark_written(self) -> None:
@@ -681,7 +688,7 @@ def first_batch(leases: list[Lease]) -> list[Lease]:
 
 
 class ValueWrites:
-    """One request. It takes the latest value of each lease in ``batch``, which must not be empty."""
+    """One request that writes the latest value of each lease in ``batch``, which must not be empty."""
 
     def __init__(
         self, client: AsyncClient, clock: Clock, batch: list[Lease], mode: UploadMode

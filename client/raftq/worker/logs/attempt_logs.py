@@ -23,13 +23,14 @@ from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
 STDERR_HANDLER: Final = "raftq.stderr"  # the name of the handler of ``logging_to_stderr``
-_MAX_LINES: Final = 128  # more never fit, because of their times and levels
-_NOTE_BYTES: Final = 40  # for the number of dropped lines
+# More lines never fit into ``MAX_LOG_BYTES``, because each begins with a time and a level.
+_MAX_LINES: Final = 128
+_NOTE_BYTES: Final = 40  # the space for the note that says how many lines were dropped
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Lines:
-    """The last lines with at least this level. ``count`` includes the dropped ones."""
+    """A buffer of an attempt's latest log lines at ``level`` or above. ``count`` includes the dropped lines."""
 
     __slots__ = ("count", "last", "level", "pinned")
 
@@ -53,7 +54,7 @@ class Lines:
 
 
 def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
-    """Return the last of ``count`` lines that fit, after the number of dropped ones."""
+    """Return the last lines that fit into ``max_bytes``, preceded by a note on how many of ``count`` were dropped."""
     data = "\n".join(lines).encode(errors="replace")
     if len(data) <= max_bytes and len(lines) < _MAX_LINES:
         return data
@@ -67,7 +68,10 @@ def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
 
 
 class AttemptLog:
-    """The owner of a context's log records. ``job_id`` is "" once it is closed; without ``lines``, it keeps none."""
+    """The attempt to which a context's log records belong.
+
+    ``job_id`` is "" after :meth:`close`. If ``lines`` is None, the records are not stored.
+    """
 
     __slots__ = ("job_id", "lines")
 
@@ -76,12 +80,12 @@ class AttemptLog:
         self.lines = lines
 
     def close(self) -> None:
-        """Disown all later records."""
+        """Stop attributing log records to this attempt."""
         self.job_id, self.lines = "", None
 
     @contextmanager
     def redirected(self, lines: Lines | None) -> Iterator[None]:
-        """Within the block, add to these lines instead."""
+        """Within the block, store log records in ``lines`` instead; None stores nothing."""
         previous, self.lines = self.lines, lines
         try:
             yield
@@ -102,7 +106,7 @@ class JobLogHandler(logging.Handler):
     """
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Store a record if the filters accept it. If a filter or the formatter raises, store only that error's class."""
+        """Store a record if the filters accept it. If a filter or formatter raises, store only the error's class."""
         lines = attempt_log.get().lines
         if lines is None or record.levelno < lines.level or not _is_for(self, record):
             return False
@@ -124,7 +128,8 @@ class JobLogHandler(logging.Handler):
 def _is_for(handler: JobLogHandler, record: logging.LogRecord) -> bool:
     """Return whether a record concerns the running attempt, and no other ``JobLogHandler`` is nearer to its logger."""
     name = record.name or ""
-    # These may concern other jobs: asyncio logs an unretrieved exception wherever the garbage collector happens to run.
+    # Skip the records of raftq and asyncio, which may concern other jobs. For example, asyncio logs an unretrieved
+    # exception wherever the garbage collector happens to run.
     if name == "asyncio" or name.startswith("raftq."):
         return False
     logger = logging.root.manager.loggerDict.get(name, logging.root)  # ``getLogger`` takes a lock
@@ -139,10 +144,15 @@ def _is_for(handler: JobLogHandler, record: logging.LogRecord) -> bool:
 
 
 def _message_of(record: logging.LogRecord) -> str:
-    """Leave out a traceback, which would displace all other lines, and fields, which only a formatter may redact."""
+    """Return a record's message, with the headline of its exception.
+
+    The traceback is omitted, because it would displace all other lines. Structured fields are omitted, because they may
+    hold secrets that the application's formatter would redact.
+    """
     fields = record.msg if isinstance(record.msg, dict) else {"event": record.getMessage()}
     message = f"{record.name}: {fields.get('event', fields.get('message', '(no event)'))}"
-    if isinstance(traceback := fields.get("exception"), str):  # which structlog has rendered
+    # structlog puts the rendered traceback into the field "exception".
+    if isinstance(traceback := fields.get("exception"), str):
         return "\n".join([message, *traceback.splitlines()[-1:]])
     info = fields.get("exc_info") or record.exc_info
     error = sys.exception() if info is True else info[1] if isinstance(info, tuple) else info
@@ -168,7 +178,7 @@ class _RootCapture:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._workers = 0
-        self._is_configured = False  # by the application, before the first worker
+        self._is_configured = False  # whether the application had already configured logging
         self._undo = ExitStack()
 
     @contextmanager
@@ -189,11 +199,13 @@ class _RootCapture:
         if self._workers == 1:
             has_handler = any(it.name != STDERR_HANDLER for it in root.handlers)
             self._is_configured = has_handler or root.level != logging.WARNING
-        if not root.handlers and logging.lastResort:  # which is used only while there is no handler
+        # Keep warnings on stderr: Python stops using ``lastResort`` as soon as any handler exists.
+        if not root.handlers and logging.lastResort:
             self._add(logging.lastResort)
         if not any(isinstance(it, JobLogHandler) for it in root.handlers):
             self._add(JobLogHandler())
-        if root.level > level and not self._is_configured:  # no record would be created
+        # Lower the default level, because records below it are never created.
+        if root.level > level and not self._is_configured:
             self._undo.callback(root.setLevel, root.level)
             root.setLevel(level)
 
@@ -206,7 +218,7 @@ capturing_logs: Final = _RootCapture()
 
 
 def level_of(logs: str | int | None) -> int | None:
-    """Return the option ``logs`` as a level of ``logging``. Raise ValueError if it is none."""
+    """Convert the option ``logs`` to a ``logging`` level. Raise ValueError if it is invalid."""
     level = logging.getLevelNamesMapping().get(logs.upper()) if isinstance(logs, str) else logs
     if logs is not None and (type(level) is not int or level <= 0):
         raise ValueError(f'logs= takes a level such as "INFO", or None, not {logs!r}')

@@ -1,7 +1,7 @@
 """Add the running job to every record of Python's ``logging``.
 
-The attributes have a prefix, because ``logging`` raises if the ``extra`` of a call names an attribute that the record has
-already, and programs commonly pass ``job_id`` there.
+The attributes have a prefix, because ``logging`` raises if the ``extra`` of a call names an attribute that the record
+has already, and programs commonly pass ``job_id`` there.
 """
 
 import logging

@@ -39,7 +39,10 @@ def _origin(task: Task) -> str:
 
 
 def _exc_info(error: BaseException, *, is_retried: bool) -> Any:
-    """A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one."""
+    """Return the ``exc_info`` for logging a failure, or None to omit the traceback.
+
+    A retry that the handler has requested with a message is routine, and needs no traceback.
+    """
     frames = frames_of(error)
     if not frames or (is_retried and own_message(error)):
         return None
@@ -113,13 +116,13 @@ class TaskLog:
     def _log_release(self, name: str, change: Change, took_s: float, waits_for: str) -> None:
         due_ms = change.delay_ms or (change.at or 0) - self.task.modified - took_s * 1_000
         pause = _format_delay(max(0, round(due_ms)))
-        if change.reason_code == "step_failed":  # its attempt has logged the error
+        if change.reason_code == "step_failed":  # the step's attempt has already logged the error
             self(logging.INFO, "%s is waiting to retry a step", name, seconds=took_s)
         elif change.err:  # the code does not match the task, or a workflow's children are refused
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
-            # A map wakes its workflow for every few children.
+            # A map wakes its workflow after every few children, so log the repeats only at DEBUG.
             is_repeated = waits_for == "its children" and self.task.claims > 1
             level = logging.DEBUG if is_repeated else logging.INFO
             self(level, "%s is waiting for %s", name, waits_for, seconds=took_s)
@@ -131,7 +134,8 @@ class TaskLog:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
         error = completion.error
         is_retried = completion.kind == "retried"
-        why, exc_info = printable(change.err or change.cancel), None  # as stored in the task
+        # By default, log the error text that is stored in the task.
+        why, exc_info = printable(change.err or change.cancel), None
         if error is not None and frames_of(error):
             why, exc_info = printable(headline(error)), _exc_info(error, is_retried=is_retried)
         if is_retried:
@@ -142,7 +146,7 @@ class TaskLog:
         else:
             attempt = change.attempt or self.task.attempt
             text, where = "%s failed permanently and was moved to %s: %s", change.queue
-            if self.task.parent:  # the cluster decides where it goes
+            if self.task.parent:  # name no queue, because the cluster decides where a child goes
                 text, where = "%s, a child of %s, failed permanently: %s", self.task.parent
             self(logging.ERROR, text, name, where, why, exc_info=exc_info, attempt=attempt)
 
@@ -157,7 +161,7 @@ class DoneLog:
         self._clock = clock
         self._since_s = -math.inf
         self._lines = 0  # lines logged since _since_s
-        # Tasks without a line. Once there is one, all are omitted until ``log_omitted``.
+        # The number of finished tasks that were not logged. While it is above 0, further tasks are only counted.
         self._omitted = 0
         self._summary_task: asyncio.Task[None] | None = None
 
@@ -207,7 +211,7 @@ class _Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields = vars(record)
-        # Set by ``log_records``. The worker's own lines name their task already.
+        # ``log_records`` sets these fields. The worker's own lines get no prefix, because they already name their task.
         job = "[{raftq_function} {raftq_job_id} attempt {raftq_attempt}] "
         record.raftq_job = (
             job.format_map(fields) if fields.get("raftq_attempt") and "task" not in fields else ""
@@ -224,7 +228,8 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
         if name.partition(".")[0] == "raftq" and isinstance(other, logging.Logger):
             other.disabled = False
     handlers = logger.handlers + (logging.root.handlers if logger.propagate else [])
-    if not all(isinstance(it, JobLogHandler) for it in handlers):  # which prints nothing
+    # Keep the program's own logging setup. A ``JobLogHandler`` does not count, because it prints nothing.
+    if not all(isinstance(it, JobLogHandler) for it in handlers):
         yield
         return
     handler = logging.StreamHandler(non_blocking(sys.stderr))

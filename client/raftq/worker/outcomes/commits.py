@@ -1,7 +1,7 @@
 """Send the commits of a worker.
 
-Tasks that end while a commit is in progress are committed together in the next request. That waits for the response
-only for a few milliseconds, so several requests are in flight on a slow network.
+Tasks that end while a commit is in progress are committed together in the next request. That request waits only a few
+milliseconds for the previous response, so several requests are in flight on a slow network.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
 with docs, depends, posts or keys is never merged, because that could change its outcome.
@@ -32,10 +32,11 @@ from raftq.worker.stats import WorkerStats
 # The maximum number of commits in one request. If all only delete tasks, without results, the limit is MAX_PARTS.
 MAX_MERGED_COMMITS: Final = 200
 MAX_MERGED_BYTES: Final = 4 * 2**20
-MAX_IN_FLIGHT: Final = 16  # merged requests
-# The time between two of them, for each that is in flight. A burst would use up the limit, and make the next commit wait.
+MAX_IN_FLIGHT: Final = 16  # the maximum number of concurrent merged requests
+# The minimum time between two requests, multiplied by the number in flight. Without it, a burst would reach
+# ``MAX_IN_FLIGHT``, and delay the next commit.
 SPACING_S: Final = 0.002
-RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
+RETRY: Final = Backoff(0.1, 5.0)  # the backoff between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
 # time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
@@ -82,8 +83,9 @@ class Committer:
         self._stats = stats
         self._waiting: list[_Commit] = []
         self._is_scheduled = False  # whether ``_send_waiting`` is about to take a batch
-        self._in_flight: list[set[str]] = []  # the tasks to which each request appends
-        self._uploads: list[set[str]] = []  # the same for large requests, also those that wait
+        # For each request in flight, the ids of the tasks to whose journals it appends.
+        self._in_flight: list[set[str]] = []
+        self._uploads: list[set[str]] = []  # the same ids for each large request, sent or queued
         self._sent_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._running: set[asyncio.Task[None]] = set()
@@ -138,18 +140,20 @@ class Committer:
 
     async def _send_waiting(self) -> None:
         """Send one batch of the waiting commits."""
-        await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
+        # Yield, so that the worker's next claim can share a socket write with this request.
+        await asyncio.sleep(0)
         self._is_scheduled = False
         batch = self._waiting[:MAX_PARTS]
         parts = [it.operations for it in batch if isinstance(it.operations, Modification)]
         changed = {change.id for part in parts for change in part.changes}
-        # An interrupted workflow does not wait for its append, which its release must not overtake.
+        # Hold the batch back while an append to one of its tasks is in flight. An interrupted workflow does not wait
+        # for its append, and its release must not overtake that append.
         if any(changed & appended for appended in self._in_flight):
             return
         if any(type(it.operations) is not Target for it in batch):
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
-        # The types of a handler's parts are not checked yet.
+        # Use getattr, because a handler may have returned objects of any type.
         appended = {getattr(it, "id", "") for part in parts for it in part.appends}
         self._in_flight.append(appended)
         self._sent_s = self._clock.monotonic()
@@ -164,7 +168,8 @@ class Committer:
         """Send commits once. Retries run in the background, because later commits may free capacity for them."""
         modification = _merge(commits)
         if any(it.id in appended for appended in self._uploads for it in modification.changes):
-            # A release must not overtake an append. With this size, it gets in line alone.
+            # A release must not overtake a large append to its task. So pretend that each commit is large, which queues
+            # it separately behind that upload.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
         else:
             error = await self._send_once(modification, "", "raise" if self._leases else "wait")
@@ -227,7 +232,7 @@ class Committer:
            same key, without a limit, because it may have been applied.
         2. The request is merged: send each of its commits separately.
         3. The error is retryable: retry the request; for a full queue only until ``full_queue_deadline_s``.
-        4. The request is too large with a log, or with the result of a task that it deletes: send it without.
+        4. The request is too large: send it without its log lines, or else without the results of its deletes.
         5. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
@@ -280,7 +285,8 @@ class Committer:
 
 
 def _is_mergeable(modification: Modification) -> bool:
-    has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)  # not checked yet
+    # Use getattr, because a handler may have returned objects of any type.
+    has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)
     return not (has_keys or any(_unmergeable_fields(modification)))
 
 

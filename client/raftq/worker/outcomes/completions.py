@@ -25,7 +25,7 @@ from raftq.worker.outcomes.error_text import truncate
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""
 Operations = Modification | Target | Delete
-"""What a run commits. The last two are a task to delete: most runs need no more, and it is much cheaper to build."""
+"""What a run commits. Most runs only delete their task, and a bare ``Target`` or ``Delete`` is cheaper to build."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -38,11 +38,11 @@ class Completion:
     error: BaseException | None = None
     """Why the task has failed."""
     waits_for: str = ""
-    """What ends the release of a workflow, if not only its time; for the log."""
+    """The signals or children that a released workflow waits for, as text for the log."""
     is_restart: bool = False
     """Whether a workflow is released because it has called ``flow.restart``; for the log."""
     fallback: HandlerFunction | None = None
-    """Is called with the task and the error if the commit is refused for any reason, and continues as the handler."""
+    """If the commit is refused, this runs like a handler, with the task and the error. Its outcome is committed."""
     result: object = UNSET
     """Set only by ``done_with``."""
 
@@ -79,7 +79,10 @@ DONE: Final = Completion(kind="done", modification=_EMPTY)
 
 
 def done_with(result: object) -> Completion:
-    """Delete the task with this ``result``. A ``Modification`` would take several times as long (``scripts/bench batches``)."""
+    """Return a completion that deletes the task with this ``result``.
+
+    This is several times faster than building a ``Modification`` (``scripts/bench batches``).
+    """
     return Completion(kind="done", modification=_EMPTY, result=result)
 
 
@@ -123,8 +126,8 @@ def snooze_reason(snooze: Snooze) -> str:
 def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure.
 
-    It goes to the back, so that a job that polls cannot starve the others. But a snooze of zero keeps its place if the
-    worker is stopping, or if it is a workflow's runner that snoozes, in order to replay.
+    The task goes to the back of its queue, so that a polling job cannot starve the others. A snooze of zero keeps its
+    place if the worker is stopping, or if the task is a workflow, whose runner snoozes to force a replay.
     """
     change = _release_change(task, snooze.delay_ms)
     if reason := snooze_reason(snooze):

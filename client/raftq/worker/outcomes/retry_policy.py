@@ -26,8 +26,9 @@ from raftq.worker.outcomes.error_text import format_error, truncate
 
 RETRY_S: Final = 1  # the default ``backoff``
 _MAX_DOUBLED_S: Final = 3_600
-_MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses a longer one
-_LISTED_JITTER: Final = 0.1  # small, because such a list is often a promise to customers
+_MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses longer delays
+# The jitter for an explicit list of delays. It is small, because such a schedule is often promised to customers.
+_LISTED_JITTER: Final = 0.1
 
 _log = logging.getLogger("raftq.worker")
 
@@ -41,7 +42,7 @@ class RetryPolicy:
     """How often and how soon a task is retried, and where it goes then."""
 
     attempts: int  # how many times a task can fail; 0 means no limit
-    max_expired_leases: int  # consecutive ones; 0 means no limit
+    max_expired_leases: int  # how many leases in a row can expire; 0 means no limit
     backoff: Backoff
     dead_letter_queue: Callable[[str], str]  # maps a queue to its dead-letter queue
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
@@ -95,13 +96,14 @@ class RetryPolicy:
         return self.move(task, queue, err, attempt=next_attempt(task), error=error)
 
     def give_up_unchanged(self, task: Task, error: BaseException) -> Completion:
-        """Dead-letter a task without the hooks for its header and result, because these cannot be stored."""
+        """Dead-letter a task without a new header or result, after a commit with them was refused."""
         plain = replace(self, failed_header=_keep_header, failed_result=None)
         return plain.give_up(task, error)
 
     def retry_or_move(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
-        if task.reason_code == "step_failed":  # a workflow's steps have their own limits
+        if task.reason_code == "step_failed":
+            # ``attempt`` holds the failures of a workflow's steps here. Reset it, because steps have their own limits.
             task = msgspec.structs.replace(task, attempt=0)
         err = format_error(error)
         attempt = next_attempt(task)
