@@ -155,7 +155,7 @@ MUTANTS = {
     ),
     "a default fork acts on another answer": (
         fork_point.ForkPoint._expect,
-        "if not self._is_answered(it)",
+        "if not self._is_answered(number)",
         "if False",
         answers.check_answers,
         2,

@@ -97,7 +97,7 @@ def resolved(job: Job[Any], insert: Insert) -> Insert:
     dependencies = ref_of(job).dependencies
     if not dependencies:
         return insert
-    ids = {old: one.id for old, one in dependencies.items() if one.id != old}
+    ids = {old: dependency.id for old, dependency in dependencies.items() if dependency.id != old}
     if not ids:
         return insert
     header = dict(insert.job_header or {})
@@ -117,7 +117,10 @@ def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
     """Return the inserts for one request, which the node refuses if a dependency among them is a duplicate."""
     awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
-    return [never_duplicate(it) if it.key and it.id in awaited else it for it in inserts]
+    return [
+        never_duplicate(insert) if insert.key and insert.id in awaited else insert
+        for insert in inserts
+    ]
 
 
 async def without_existing(

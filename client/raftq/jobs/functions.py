@@ -633,7 +633,10 @@ def _running_job(queue: str, key: str) -> RunningJob | None:
     run = active_run.get()
     if run is None or not key:
         return None
-    return next((it for it in run.states() if (it.task.queue, it.task.key) == (queue, key)), None)
+    return next(
+        (state for state in run.states() if (state.task.queue, state.task.key) == (queue, key)),
+        None,
+    )
 
 
 def _check_dependency_count(count: int) -> None:

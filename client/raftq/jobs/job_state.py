@@ -63,7 +63,9 @@ def is_kept(task: Task, function_keep_ms: int | None) -> bool:
 
 def app_headers(task: Task) -> dict[str, str]:
     """Return the task headers that the application has set."""
-    return {k: it for k, it in task.headers.items() if not k.startswith(RESERVED_HEADER_PREFIX)}
+    return {
+        k: value for k, value in task.headers.items() if not k.startswith(RESERVED_HEADER_PREFIX)
+    }
 
 
 def unique_id(task: Task) -> str:

@@ -54,8 +54,8 @@ class FinalCommitSize:
         count = self._operations + sum(
             len(getattr(modification, field.name)) for field in fields(modification)
         )
-        count += sum(len(it.after) for it in modification.inserts)
-        count += sum(len(it.after) for it in modification.changes)
+        count += sum(len(insert.after) for insert in modification.inserts)
+        count += sum(len(change.after) for change in modification.changes)
         size_bytes = self._bytes + _size_of(modification, limits.value_bytes)
         max_bytes = max(limits.body_bytes - limits.value_bytes - _OWN_BYTES, limits.body_bytes // 2)
         if count > MAX_ADDED_OPERATIONS or size_bytes > max_bytes:
@@ -229,9 +229,9 @@ class RunState:
     def _commit(self, follow_ups: list[enqueue.PreparedJob]) -> Modification:
         own = replace(self._ending, inserts=enqueue.inserts_of(follow_ups))
         if any(
-            it.id == self.id
+            part.id == self.id
             for each in self._modifications
-            for it in (*each.changes, *each.deletes)
+            for part in (*each.changes, *each.deletes)
         ):
             # ``modify_on_success`` already changes or deletes the job's task, so drop the default delete.
             own = replace(own, deletes=())

@@ -80,7 +80,7 @@ class StreamReader:
             ) from None
         self._after, self.is_over = events[-1].cursor, events[-1].type == "end"
         return (
-            [replace(it, cursor=self._first + it.cursor) for it in events]
+            [replace(event, cursor=self._first + event.cursor) for event in events]
             if self._first
             else events
         )

@@ -105,7 +105,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
         ids, ended = {ref_of(job).id for job in jobs.values()}, []
         try:
             tasks = {
-                it.id: it for it in await client.tasks(id=ids, limit=len(ids), omit_values=True)
+                task.id: task
+                for task in await client.tasks(id=ids, limit=len(ids), omit_values=True)
             }
             ended = [at for at, job in jobs.items() if await _has_ended(client, job, tasks)]
         except RaftqError as error:

@@ -148,8 +148,8 @@ class BatchCall:
         error = asyncio.CancelledError() if work.cancelled() else work.exception()
         self._has_raised = error is not None
         if error is None and self._called and not self._attempt.is_interrupted:
-            self._config.calls.add_success(any(it.task.max_batch for it in self._called))
-        if error is not None and len({it.task.group for it in self._called}) > 1:
+            self._config.calls.add_success(any(context.task.max_batch for context in self._called))
+        if error is not None and len({context.task.group for context in self._called}) > 1:
             error = _for_several_groups(error)
         outcomes = work.result() if error is None else [error] * len(self._called)
         for context, outcome in zip(self._called, outcomes, strict=True):

@@ -109,7 +109,7 @@ def errors_in(error: BaseException) -> list[BaseException]:
     """Flatten nested ``ExceptionGroup``s into a list. Other errors, including its subclasses, are not unpacked."""
     if type(error) is not ExceptionGroup:
         return [error]
-    return [it for member in error.exceptions for it in errors_in(member)]
+    return [leaf for member in error.exceptions for leaf in errors_in(member)]
 
 
 def only_error(error: BaseException) -> BaseException:
@@ -118,8 +118,8 @@ def only_error(error: BaseException) -> BaseException:
     Concurrent calls are often throttled together. So a group of snoozes counts as the longest one of the widest scope.
     """
     errors = errors_in(error)
-    if len(snoozes := [it for it in errors if isinstance(it, Snooze)]) == len(errors):
-        return max(snoozes, key=lambda it: (_SCOPES.index(it.scope), it.delay_ms))
+    if len(snoozes := [leaf for leaf in errors if isinstance(leaf, Snooze)]) == len(errors):
+        return max(snoozes, key=lambda snooze: (_SCOPES.index(snooze.scope), snooze.delay_ms))
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

@@ -67,8 +67,14 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     taken_back, is_superseded = set[int](), False
     for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
         # The body must not see the failure of a command that a requeue repeats.
-        failures = [it for it in entry.events if isinstance(it, _FAILURES) and it.number in redone]
-        result[index] = replace(entry, events=[it for it in entry.events if it not in failures])
+        failures = [
+            event
+            for event in entry.events
+            if isinstance(event, _FAILURES) and event.number in redone
+        ]
+        result[index] = replace(
+            entry, events=[event for event in entry.events if event not in failures]
+        )
         taken_back |= {failure.number for failure in failures}
         is_superseded |= bool(taken_back or entry.fork) or entry.outcome == "failed"
         if is_superseded or index in redos:
@@ -154,9 +160,11 @@ def refuse_started_job(task: Task) -> None:
 
 def needs_no_code(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a workflow can be cancelled without its code: it never started, or has failed and compensated."""
-    if not any(isinstance(it, wire.Start) for entry in entries for it in entry.events):
+    if not any(isinstance(event, wire.Start) for entry in entries for event in entry.events):
         return True
     rows = [row for entry in entries for row in entry.commands]
     undos = [number for number, row in enumerate(rows, 1) if row.undoes]
-    done = {it.number for entry in entries for it in entry.events if isinstance(it, wire.Done)}
+    done = {
+        event.number for entry in entries for event in entry.events if isinstance(event, wire.Done)
+    }
     return has_failed(entries) and done.issuperset(undos[-1:])

@@ -425,7 +425,9 @@ class AsyncFlow(BaseFlow):
         if self._options.undo is not None:
             plain = AsyncFlow(self._machine, self._workflow, StepOptions(self._options.overrides))
             command.undo = partial(plain.step, self._options.undo)  # type: ignore[assignment] # it returns a Command
-            command.prepare_undo = lambda it: self._prepare_step(self._options.undo, (it,), {})[1]
+            command.prepare_undo = lambda result: self._prepare_step(
+                self._options.undo, (result,), {}
+            )[1]
         return command
 
     @overload
@@ -616,7 +618,7 @@ class AsyncFlow(BaseFlow):
             # If this receive races other futures, treat it as having ended when its signal arrived.
             machine.receiving_tasks[task], task.ended_in = received, received.arrival
         signal, value = (
-            next(it for it in signals if it.name == received.signal.name),
+            next(signal for signal in signals if signal.name == received.signal.name),
             received.value,
         )
         if types_of(signal).is_update:

@@ -52,9 +52,11 @@ class ForkPoint(Generic[C]):
         if entries and not self.is_passed:
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)
-            answers = [it for it in answered_in(entries[0]) if not self._is_answered(it)]
+            answers = [
+                number for number in answered_in(entries[0]) if not self._is_answered(number)
+            ]
             self._missing.update((_ANSWER, number) for number in answers)
-            self.note(*[it.row for it in self._pending() if not is_optional(it.row)])
+            self.note(*[command.row for command in self._pending() if not is_optional(command.row)])
 
     def note(self, *rows: Row) -> None:
         """Count commands that the body has asked for."""
@@ -73,7 +75,9 @@ class ForkPoint(Generic[C]):
     def reach(self) -> None:
         """Pass the fork point, if one is expected. At the latest, that happens at the end of its entry."""
         if entries := self._entries:
-            forked = (it for it in entries[1:] if any(isinstance(e, Forked) for e in it.events))
+            forked = (
+                entry for entry in entries[1:] if any(isinstance(e, Forked) for e in entry.events)
+            )
             self._recorded_patches = next((entry.patches for entry in forked), None)
             self._entries, self.is_passed, self.asked = (), True, list(self._pending())
             self._on_pass(entries[0])

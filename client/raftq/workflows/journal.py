@@ -66,7 +66,9 @@ async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list
 
     async def versions() -> list[tuple[int, int]]:
         tasks = await client.tasks(id=id_, omit_values=True)
-        return [(it.created, it.version) for it in tasks if it.queue == done_queue(function)]
+        return [
+            (task.created, task.version) for task in tasks if task.queue == done_queue(function)
+        ]
 
     before, entries = await versions(), await read_journal(client, id_)
     return entries if before and before == await versions() else []
@@ -196,7 +198,7 @@ class Journal:
         position = self._inbox_start
         while position < self._inbox_start + self.unread:
             records = (await self._read_inbox(position)).inbox.records
-            if cancel := next((it for it in records if it.type == "cancel"), None):
+            if cancel := next((record for record in records if record.type == "cancel"), None):
                 return cancel
             position += max(1, len(records))
         return None
@@ -336,7 +338,7 @@ class Journal:
         if self._deferred is not None:
             draft, self._deferred = self._deferred[1], None
             is_cancelled = bool(ending.modification.changes[0].cancel)
-            has_results = any(isinstance(it, wire.Done) for it in draft.entry.events)
+            has_results = any(isinstance(event, wire.Done) for event in draft.entry.events)
             if isinstance(error, Overloaded) and is_cancelled and not has_results:
                 # Send the cancellation without the entry, so that the full store accepts it.
                 return self.completion(ending)

@@ -272,7 +272,9 @@ class WorkflowMachine:
     @property
     def declined_patches(self) -> list[str]:
         """The names for which ``flow.patched`` has returned False, in that order."""
-        return [it for it, is_new in self._patches.items() if not (is_new or it in self._retired)]
+        return [
+            name for name, is_new in self._patches.items() if not (is_new or name in self._retired)
+        ]
 
     def replay(self, entries: Sequence[JournalEntry]) -> None:
         """Replay a whole journal, or the entries that this machine has not seen yet. Raises CodeChanged."""
@@ -339,7 +341,7 @@ class WorkflowMachine:
             return self.placeholder(row.digest)
         if command is None:
             text = f"step {self.command_count + 1} was {describe(row)}, but now {self._describe_state()}"
-            if row.name and any(it.row.name == row.name for it in self.pending):
+            if row.name and any(asked.row.name == row.name for asked in self.pending):
                 text += "; if the code is unchanged, these arguments differ at each replay"
             raise CodeChanged(text)
         return command
@@ -349,11 +351,20 @@ class WorkflowMachine:
 
         A fork reuses such a command, even though the current code's patches cancel it before the end of its entry.
         """
-        dropped = [it for it in self.fork_point.asked if it.cancelled() and not it.number]
+        dropped = [
+            command
+            for command in self.fork_point.asked
+            if command.cancelled() and not command.number
+        ]
         if row.kind != "timer":
             return matching.command_for(row, dropped)
         return next(
-            (it for it in dropped if (it.kind, it.row.digest) == ("timer", row.digest)), None
+            (
+                command
+                for command in dropped
+                if (command.kind, command.row.digest) == ("timer", row.digest)
+            ),
+            None,
         )
 
     def _drop_placeholders(self) -> None:
@@ -369,7 +380,9 @@ class WorkflowMachine:
         self.loop.run(_HANDLERS[type(event)], self, event)
         if self.is_cancel_held() and not any(map(self._may_be_running, self.open.values())):
             self.loop.run(self._deliver_cancel)
-        while waiter := next((it for it, is_met in self._waiters.items() if is_met()), None):
+        while waiter := next(
+            (future for future, is_met in self._waiters.items() if is_met()), None
+        ):
             del self._waiters[waiter]
             self.loop.run(_wake, waiter)
         if self._mismatch:
@@ -388,8 +401,8 @@ class WorkflowMachine:
 
     def with_metadata(self, entry: JournalEntry) -> JournalEntry:
         """Add to an entry what the body has done since the last one, apart from its commands."""
-        waiting = (it for it in self._new_receivers if it in self.receivers)
-        entry.awaited = [name for it in waiting for name in self.receivers[it]]
+        waiting = (receiver for receiver in self._new_receivers if receiver in self.receivers)
+        entry.awaited = [name for receiver in waiting for name in self.receivers[receiver]]
         entry.patches = self._new_patches
         entry.retired = [name for name in entry.patches if name in self._retired]
         entry.read = {
@@ -452,7 +465,9 @@ class WorkflowMachine:
         This happens, for example, if the ``receive`` has lost a race.
         """
         tasks = self.receiving_tasks
-        self.receiving_tasks = {task: it for task, it in tasks.items() if not task.is_observed()}
+        self.receiving_tasks = {
+            task: taken for task, taken in tasks.items() if not task.is_observed()
+        }
         return {taken.number: taken.signal for taken in self.receiving_tasks.values()}
 
     def _changes_of_held(self) -> dict[str, bool]:
@@ -499,7 +514,9 @@ class WorkflowMachine:
     def _describe_state(self) -> str:
         if self.outcome is not None and self.outcome.state == "failed":
             return f"the code raises {self.outcome.value!r}"
-        if asked := [describe(it.row) for it in self.pending if not is_optional(it.row)]:
+        if asked := [
+            describe(command.row) for command in self.pending if not is_optional(command.row)
+        ]:
             return f"the code asks for {', '.join(asked[:3])}"
         if self.outcome is not None:
             return "the code ends"
@@ -507,7 +524,11 @@ class WorkflowMachine:
         return f"the code waits for {f'the signal {names[0]}' if names else 'something else'}"
 
     def _unfinished_children(self) -> Iterator[Command]:
-        return (it for it in chain(self.open.values(), self.pending) if it.kind in CHILD_KINDS)
+        return (
+            command
+            for command in chain(self.open.values(), self.pending)
+            if command.kind in CHILD_KINDS
+        )
 
     def has_started(self) -> bool:
         return self._main is not None
@@ -524,18 +545,23 @@ class WorkflowMachine:
 
     def is_deadlocked(self) -> bool:
         """Return whether the body waits, although only a cancellation or its timeout could wake it."""
-        is_idle = all(it is self._deadline for it in chain(self.open.values(), self.pending))
+        is_idle = all(
+            command is self._deadline for command in chain(self.open.values(), self.pending)
+        )
         return is_idle and bool(self.loop.tasks) and not self.receivers
 
     def sleeps_beyond(self, at_ms: float) -> bool:
         """Return whether the body waits only for timers and retries that are due after a time."""
         return not self.receivers and all(
-            it.at > at_ms for it in chain(self.open.values(), self.pending)
+            command.at > at_ms for command in chain(self.open.values(), self.pending)
         )
 
     def failed_children(self) -> set[str]:
         """Return the ids of the children that the body has seen fail, or that a requeue replaces."""
-        return {it.row.child for it in chain(self.pending, (it for _, it in self._failures))}
+        return {
+            command.row.child
+            for command in chain(self.pending, (command for _, command in self._failures))
+        }
 
     def failure(self, error: BaseException) -> Failure:
         """Return how the workflow can go on after it has failed with this error.
@@ -549,10 +575,10 @@ class WorkflowMachine:
         inserted = [command for command in failed if command.row.child or command.resumes]
         final = [child for child in inserted if child.kind == "workflow" and not child.can_resume]
         # An undone step is final too: its retry would have the same idempotency key, and get the undone result.
-        final += [it for it in failed if it.was_undone]
+        final += [command for command in failed if command.was_undone]
         # A failed undo must stay requeueable despite final failures, because nothing else retries it.
-        if undo := next((it for it in failed if it.row.undoes), None):
-            failed, final = [it for it in failed if it not in final], []
+        if undo := next((command for command in failed if command.row.undoes), None):
+            failed, final = [command for command in failed if command not in final], []
         cause = undo or self._cause_of(error) or next(iter(final), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
@@ -570,9 +596,9 @@ class WorkflowMachine:
             headline(error)[:300],
             failed=0 if cause is None else cause.number,
         )
-        source = next((it.row.name for raised, it in self._raised if raised is error), "")
+        source = next((command.row.name for raised, command in self._raised if raised is error), "")
         child = origin.row.child if (origin := self._cause_of(error)) else ""
-        has_final_child = any(it.kind == "workflow" for it in final)
+        has_final_child = any(command.kind == "workflow" for command in final)
         return Failure(redo, source, child, needs_fork, bool(self.undos), has_final_child)
 
     def _cause_of(self, error: BaseException) -> Command | None:
@@ -603,16 +629,16 @@ class WorkflowMachine:
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
         unread = {signal.identity() for signal in self._signals.values()}
-        ids = [it for it in self._signal_ids if it not in unread][-wire.MAX_CARRIED_IDS :]
-        dropped = self._dropped_ids | {it.identity() for it in self.held_signals().values()}
+        ids = [id_ for id_ in self._signal_ids if id_ not in unread][-wire.MAX_CARRIED_IDS :]
+        dropped = self._dropped_ids | {signal.identity() for signal in self.held_signals().values()}
         parts = [ids[at : at + _IDS_PER_EVENT] for at in range(0, len(ids), _IDS_PER_EVENT)]
         digests, replies = self._signal_ids, self.replies.carried(reversed(ids))
         seen = [
             wire.Seen(
                 part,
-                [it for it in part if it in dropped],
-                [digests[it] for it in part],
-                [replies.get(it) for it in part],
+                [id_ for id_ in part if id_ in dropped],
+                [digests[id_] for id_ in part],
+                [replies.get(id_) for id_ in part],
             )
             for part in parts
         ]
@@ -656,7 +682,9 @@ class WorkflowMachine:
 
     async def compensate(self, *, only_dropped: bool = False) -> None:
         """Undo the steps that have succeeded, newest first. ``only_dropped`` selects those that the body never saw."""
-        await self._until(lambda: not any(it.undo for it in (*self.pending, *self.open.values())))
+        await self._until(
+            lambda: not any(command.undo for command in (*self.pending, *self.open.values()))
+        )
         for command, result in reversed(list(self.undos.items())):
             if only_dropped and not command.cancelled():
                 continue
@@ -674,7 +702,7 @@ class WorkflowMachine:
 
     def _is_final_failure(self, command: Command) -> bool:
         """Return whether a command has failed, and other work was begun since, so that no requeue would repeat it."""
-        return any(it is command and at <= self._last_asked_at for at, it in self._failures)
+        return any(failed is command and at <= self._last_asked_at for at, failed in self._failures)
 
     async def _until(self, is_met: Callable[[], bool]) -> None:
         """Wait for a condition, which is checked after each event."""
@@ -1138,7 +1166,7 @@ def _has_raised(task: asyncio.Task[Any], error: BaseException) -> bool:
 
 
 def _is_caused_by(error: BaseException | None, cause: BaseException) -> bool:
-    return error is not None and any(it is cause for it in _with_causes(error))
+    return error is not None and any(other is cause for other in _with_causes(error))
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:

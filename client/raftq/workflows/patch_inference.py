@@ -42,7 +42,7 @@ def replayed(
             except CodeChanged:
                 call(other.close)
                 more = [patches | {name} for name in reversed(other.declined_patches)]
-                attempts += [it for it in more if it not in attempts]
+                attempts += [combination for combination in more if combination not in attempts]
             else:
                 call(machine.close)
                 return other

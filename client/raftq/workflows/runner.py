@@ -135,7 +135,7 @@ class Runner:
 
     def is_stuck(self) -> bool:
         """Return whether steps are running, and all of them are stuck."""
-        return bool(self._attempts) and all(it.is_stuck for it in self._attempts.values())
+        return bool(self._attempts) and all(attempt.is_stuck for attempt in self._attempts.values())
 
     def abandon(self) -> None:
         """End the stuck steps without waiting for their functions."""
@@ -224,7 +224,11 @@ class Runner:
     def _resume(self) -> None:
         if self._journal.has_stream:  # any step that was begun and has no result may have emitted
             commands = [*self._machine.open.values(), *self._machine.pending]
-            begun = [it.first_number for it in commands if it.kind == "step" and it.first_number]
+            begun = [
+                command.first_number
+                for command in commands
+                if command.kind == "step" and command.first_number
+            ]
             steps = map(self._journal.step_in_stream, begun)
             channel_of(self._context).stream_writer().steps_with_output.update(steps)
         if self._machine.fork_point.is_passed:
@@ -280,7 +284,9 @@ class Runner:
             max_bytes = self._machine.max_value_bytes + wire.MAX_PAYLOAD_BYTES
             arguments = to_raw(value, max_bytes)
             fields = self._task.job_header
-            header = to_raw({it: fields[it] for it in ARGUMENT_FIELDS if it in fields}, max_bytes)
+            header = to_raw(
+                {name: fields[name] for name in ARGUMENT_FIELDS if name in fields}, max_bytes
+            )
             # The results of job arguments are stored in the same entry, so they must fit too.
             to_raw(parents, max_bytes - len(arguments) - len(header))
         except RaftqError as error:
@@ -376,10 +382,10 @@ class Runner:
             # Store the entry first, because the next journal's name depends on where this journal ends.
             return False
         return all(
-            (it.kind in CHILD_KINDS and not it.resumes)
-            or (it.kind == "timer" and it.row.arguments > now_ms)
-            for it in commands
-        ) and all(self._only_waits(it, now_ms) for it in machine.open.values())
+            (command.kind in CHILD_KINDS and not command.resumes)
+            or (command.kind == "timer" and command.row.arguments > now_ms)
+            for command in commands
+        ) and all(self._only_waits(command, now_ms) for command in machine.open.values())
 
     def _only_waits(self, command: Command, now_ms: int) -> bool:
         if command.kind not in CHILD_KINDS:
@@ -504,7 +510,11 @@ class Runner:
         The outcome of a child that no command waits for, as after a restart, gets the command number 0. The times never
         decrease, even after a move to a shard whose clock is behind, so that sorting keeps the inbox's order.
         """
-        commands = {it.row.child: it for it in self._machine.open.values()} if messages else {}
+        commands = (
+            {command.row.child: command for command in self._machine.open.values()}
+            if messages
+            else {}
+        )
         events, at = [], 0
         for record in messages:
             at = max(at, record.at)
@@ -629,7 +639,9 @@ class Runner:
             entries = await through_outages(client, read)
             if has_failed(entries) and (id_ := inserts[command].id):
                 entries = resumed_journal(entries, command.resumes)
-                copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]
+                copies += [
+                    Append(id_, 0, position, entry) for position, entry in enumerate(entries)
+                ]
             else:
                 del inserts[command]
         return copies
@@ -834,9 +846,11 @@ def _body_caller(program: Program, services: WorkerServices, task: Task) -> Call
 
 def _result_bytes(events: Sequence[wire.Event]) -> int:
     """Return the size of the results and arguments in some events."""
-    results = [len(it.result) for it in events if isinstance(it, wire.Done)]
+    results = [len(event.result) for event in events if isinstance(event, wire.Done)]
     return sum(results) + sum(
-        len(it.arguments) + len(it.header) for it in events if isinstance(it, wire.Start)
+        len(event.arguments) + len(event.header)
+        for event in events
+        if isinstance(event, wire.Start)
     )
 
 

@@ -49,13 +49,17 @@ class SignalBacklog:
 
     def asked(self) -> list[str]:
         """Return the names that the body has asked for most recently, also before a restart. The latest comes last."""
-        return [it for it in self._asked if len(it) <= MAX_NAME_CHARS][-wire.MAX_LISTED :]
+        return [name for name in self._asked if len(name) <= MAX_NAME_CHARS][-wire.MAX_LISTED :]
 
     def flooded(self) -> list[str]:
         """Return the names that are refused because of their own backlog."""
         if self._unread_bytes < wire.MAX_UNREAD_BYTES:
             return []
-        return [name for name, it in self._bytes_by_name.items() if it >= MAX_BYTES_PER_NAME]
+        return [
+            name
+            for name, size_bytes in self._bytes_by_name.items()
+            if size_bytes >= MAX_BYTES_PER_NAME
+        ]
 
     def accepted(self, awaited: Iterable[str]) -> tuple[str, ...] | None:
         """Return the value for ``Append.only_signals``, or None to accept all signals.
@@ -69,6 +73,8 @@ class SignalBacklog:
             return (ANY_SIGNAL, *flooded) if flooded else None
         names = dict.fromkeys(chain(awaited, reversed(self.asked())))
         wanted = [
-            it for it in names if it not in (ANY_SIGNAL, *flooded) and len(it) <= MAX_NAME_CHARS
+            name
+            for name in names
+            if name not in (ANY_SIGNAL, *flooded) and len(name) <= MAX_NAME_CHARS
         ]
         return tuple(wanted[: wire.MAX_LISTED])

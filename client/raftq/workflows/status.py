@@ -31,18 +31,24 @@ def failing_steps(machine: WorkflowMachine) -> list[Command]:
 def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
     """Return the status of a workflow. ``is_held`` means that its worker still holds it, and runs the due steps."""
     commands, counts = machine.open.values(), machine.children
-    steps = [it for it in commands if it.kind == "step" and not it.failures]
-    running = (it.row.name[-_MAX_NAME_CHARS:] for it in steps if not is_held or it.at <= now_ms)
+    steps = [command for command in commands if command.kind == "step" and not command.failures]
+    running = (
+        step.row.name[-_MAX_NAME_CHARS:] for step in steps if not is_held or step.at <= now_ms
+    )
     names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
     due_times = [max(1, command.at) for command in commands if command.kind in ("timer", "step")]
     due_times += machine.postponed.reread_at(machine.loop.now_ms)
     waits = wire.Waits(
         signals=list(names)[:MAX_LISTED],
         types=describe_types(machine.awaited_types()),
-        children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
+        children=[command.row.child for command in commands if command.kind in CHILD_KINDS][
+            :MAX_LISTED
+        ],
         until=min(due_times, default=0),
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],
-        snooze_reason="" if is_held else next(filter(None, (it.snooze_reason for it in steps)), ""),
+        snooze_reason=""
+        if is_held
+        else next(filter(None, (step.snooze_reason for step in steps)), ""),
         refused=machine.backlog.flooded(),
         postponed=list(machine.postponed.since_ms)[:_MAX_DROPPED],
     )
@@ -61,7 +67,7 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
     elif machine.restarted_ms:
         waits.phase = "restarting"
     if waits.phase == "restarting" and now_ms >= machine.restarted_ms + RESTART_WAIT_MS:
-        work = dict.fromkeys(wire.short_name(it.row.name) or "a timer" for it in commands)
+        work = dict.fromkeys(wire.short_name(command.row.name) or "a timer" for command in commands)
         text = f"the workflow reads no signals until its restart, which waits for {', '.join(work)[:_MAX_NAME_CHARS]}"
         waits.problem = wire.StuckReason("restart_blocked", text, machine.restarted_ms)
     return waits
@@ -90,7 +96,9 @@ def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list
     steps = failing_steps(machine)
     if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):
         return []
-    return [wire.Retry(it.number, 0) if task.attempt else wire.Requeued(it.number) for it in steps]
+    return [
+        wire.Retry(step.number, 0) if task.attempt else wire.Requeued(step.number) for step in steps
+    ]
 
 
 def progress_of(task: Task) -> bytes:

@@ -185,7 +185,9 @@ class Replies:
 
     def drop_larger(self, max_bytes: int, reason: str) -> None:
         """Drop the unstored replies that exceed ``max_bytes``, and mark their updates as unanswered."""
-        for number in [it for it, reply in self.unstored.items() if size_of(reply) > max_bytes]:
+        for number in [
+            number for number, reply in self.unstored.items() if size_of(reply) > max_bytes
+        ]:
             del self.unstored[number]
             self._leave_unanswered(number, reason)
 

@@ -105,11 +105,13 @@ class DeploySync:
 
     async def _write(self, client: AsyncClient) -> None:
         await calls_of(client).learn_limits()
-        current = await self._update_records(client, {it: {} for it in self._functions.values()})
+        current = await self._update_records(
+            client, {function: {} for function in self._functions.values()}
+        )
         await self._write_settings(client, current)
         await declare_schedules(client, current)
         await delete_removed_schedules(
-            client, [it for it in current if it.queue not in self._current_queues]
+            client, [function for function in current if function.queue not in self._current_queues]
         )
         self._current_queues = {function.queue for function in current}
 
@@ -139,7 +141,10 @@ class DeploySync:
                     warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
                 # The worker cannot find out which code is the newest. It acts as current, and writes its limits once,
                 # because otherwise they might never be stored.
-                current |= {it: {} if is_first else _settings_in_code(it) for it in functions}
+                current |= {
+                    function: {} if is_first else _settings_in_code(function)
+                    for function in functions
+                }
         return current
 
 
@@ -357,7 +362,9 @@ def _warn_about_ignored_stub(function: JobDefinition) -> None:
 
 
 def _warn_about_overrides(queue: str, stored: dict[str, Any], current: dict[str, Any]) -> None:
-    if in_code := {name: it for name, it in stored.items() if current.get(name, it) != it}:
+    if in_code := {
+        name: value for name, value in stored.items() if current.get(name, value) != value
+    }:
         _log.warning(
             "%s keeps an operator's setting, which differs from its code: %s. To return to the code's: %s",
             queue,

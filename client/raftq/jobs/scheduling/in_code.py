@@ -24,7 +24,7 @@ def request_for(function: JobDefinition, times: Schedule, **fields: Any) -> SetS
         timezone=times.timezone,
         jitter_ms=times.jitter_ms,
         overlap=times.overlap,
-        **{name: it for name, it in fields.items() if it is not None},
+        **{name: value for name, value in fields.items() if value is not None},
     )
 
 
@@ -52,7 +52,11 @@ async def delete_removed_schedules(
     client: AsyncClient, functions: Collection[JobDefinition]
 ) -> None:
     """Delete the stored schedules of those functions whose code has none, as far as the token may list them."""
-    without = {it.queue: it.app.path for it in functions if spec_of(it).config.schedule is None}
+    without = {
+        function.queue: function.app.path
+        for function in functions
+        if spec_of(function).config.schedule is None
+    }
     for path in dict.fromkeys(without.values()):
         with suppress(PermissionDenied, TooLarge):
             for stored in await client.schedules(path or "/", key=IN_CODE):

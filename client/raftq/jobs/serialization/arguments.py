@@ -133,7 +133,9 @@ class Arguments(Result):
         is_wrapper = hasattr(called, "__wrapped__") or hasattr(called, "__signature__")
         self._is_decorated = is_wrapper or not inspect.isroutine(called)
         self._advice = _DECORATOR_ADVICE if is_wrapper else ""
-        self._leading = [name for name, it in self._parameters if it.kind <= _POSITIONAL_OR_KEYWORD]
+        self._leading = [
+            name for name, parameter in self._parameters if parameter.kind <= _POSITIONAL_OR_KEYWORD
+        ]
         super().__init__(function)  # last, because it calls _read_hints
 
     def _read_hints(self) -> dict[str, Any]:
@@ -165,8 +167,9 @@ class Arguments(Result):
         """The names of the arguments that each call must have."""
         return [
             name
-            for name, it in self._parameters
-            if it.default is it.empty and it.kind not in {_VAR_POSITIONAL, _VAR_KEYWORD}
+            for name, parameter in self._parameters
+            if parameter.default is parameter.empty
+            and parameter.kind not in {_VAR_POSITIONAL, _VAR_KEYWORD}
         ]
 
     def encode_scalars(
@@ -224,7 +227,7 @@ class Arguments(Result):
                 validated.append(name)
             if meta:
                 metas[name] = metas.get(name, {}) | meta
-        header = {name: it for name, it in ((META, metas), (VALIDATED, validated)) if it}
+        header = {name: value for name, value in ((META, metas), (VALIDATED, validated)) if value}
         return document, header
 
     def _advice_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
@@ -280,13 +283,16 @@ class Arguments(Result):
             )
         self._resolve_late_hints()
         values: dict[str, Any] = {}
-        for name, it in self._parameters:
+        for name, parameter in self._parameters:
             if name in document:
                 # Take "validated" only from ``header.validated``: any producer can write ``meta``.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
                 values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
-            elif it.default is it.empty and it.kind not in {_VAR_POSITIONAL, _VAR_KEYWORD}:
+            elif parameter.default is parameter.empty and parameter.kind not in {
+                _VAR_POSITIONAL,
+                _VAR_KEYWORD,
+            }:
                 raise TypeError(f"the argument {name} is missing{self._advice}")
         return values
 
@@ -296,28 +302,37 @@ class Arguments(Result):
         """Return the positional and keyword arguments: as they were given, where the current signature permits."""
         positional: list[Any] = []
         named: dict[str, Any] = {}
-        for index, (name, it) in enumerate(self._parameters):
+        for index, (name, parameter) in enumerate(self._parameters):
             if name not in values:
                 continue
             value = values[name]
             was_positional = not self._is_decorated or metas.get(name, {}).get("positional")
-            if it.kind is _VAR_KEYWORD:
+            if parameter.kind is _VAR_KEYWORD:
                 named |= self._checked_keywords(name, value)
-            elif it.kind is _POSITIONAL_ONLY or (it.kind is _VAR_POSITIONAL and value):
+            elif parameter.kind is _POSITIONAL_ONLY or (
+                parameter.kind is _VAR_POSITIONAL and value
+            ):
                 # This argument must be positional, so all parameters before it must be too.
                 skipped = self._parameters[len(positional) : index]
                 positional += [named.pop(each, before.default) for each, before in skipped]
-                positional += value if it.kind is _VAR_POSITIONAL else [value]
-            elif it.kind is _POSITIONAL_OR_KEYWORD and was_positional and len(positional) == index:
+                positional += value if parameter.kind is _VAR_POSITIONAL else [value]
+            elif (
+                parameter.kind is _POSITIONAL_OR_KEYWORD
+                and was_positional
+                and len(positional) == index
+            ):
                 positional.append(value)
-            elif it.kind is not _VAR_POSITIONAL:
+            elif parameter.kind is not _VAR_POSITIONAL:
                 named[name] = value
         return positional, named
 
     def _checked_keywords(self, name: str, keywords: dict[str, Any]) -> dict[str, Any]:
         """Return the items of ``**name``. Refuse a key that names a declared parameter, and so evades its type hint."""
-        for each, it in self._parameters:
-            if each in keywords and it.kind in {_POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY}:
+        for each, parameter in self._parameters:
+            if each in keywords and parameter.kind in {
+                _POSITIONAL_OR_KEYWORD,
+                parameter.KEYWORD_ONLY,
+            }:
                 raise TypeError(f"{name} repeats the argument {each}")
         return keywords
 
@@ -356,7 +371,7 @@ class ItemArguments(Arguments):
         ]
         result: Any = Any if Any in results or not results else Union[tuple(results)]  # noqa: UP007
         names = {self._list_name: "item", "return": "return"}
-        return {"item": item, "return": result}, {names[it] for it in unresolved & names.keys()}
+        return {"item": item, "return": result}, {names[name] for name in unresolved & names.keys()}
 
 
 def _unwrapped(hint: Any) -> Any:

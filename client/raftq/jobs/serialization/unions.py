@@ -32,7 +32,7 @@ def name_in(class_id: str) -> str:
 
 def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
     """Return the ``members`` and ``rivals`` of a value, or {} if it has no member of a union."""
-    unions = [hint.rivals[it] for it in classes_in(members) if it in hint.rivals]
+    unions = [hint.rivals[class_id] for class_id in classes_in(members) if class_id in hint.rivals]
     return {"members": members, "rivals": sorted(set().union(*unions))} if unions else {}
 
 

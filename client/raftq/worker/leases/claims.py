@@ -62,7 +62,7 @@ class Claims:
                 lease=self._lease_s,
                 wait=RETRY_WAIT_S if claim.key else READY_WAIT_S if ready else self._wait_s,
                 limit=claim.limit,
-                batch_queues=[it for it in self._batch_queues if it in claim.queues],
+                batch_queues=[queue for queue in self._batch_queues if queue in claim.queues],
                 idempotency_key=claim.key,
             )
         except OutcomeUnknown as error:

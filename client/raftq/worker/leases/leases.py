@@ -324,7 +324,7 @@ class LeaseRenewer:
             if error is None:
                 write.mark_written()
             failed = error.failed if isinstance(error, DependencyError) else ()
-            is_outdated = any(it.id == task.id and it.reason == "version" for it in failed)
+            is_outdated = any(part.id == task.id and part.reason == "version" for part in failed)
             if not is_outdated or lease.task.version == write.change.version:
                 return error is None
         return False
@@ -347,7 +347,9 @@ class LeaseRenewer:
             before = {lease: lease.expires_at for lease in leases}
             # Try twice: if another client has changed a task, the first renewal only learns its new version.
             for _ in range(2):
-                if left := [it for it in self._held(leases) if it.expires_at == before[it]]:
+                if left := [
+                    lease for lease in self._held(leases) if lease.expires_at == before[lease]
+                ]:
                     await self._spawn(self._renew(left, upload_timeout_s(size_bytes)))
             await send()
         finally:
@@ -359,7 +361,7 @@ class LeaseRenewer:
 
     async def _renew_until(self, end: asyncio.Future[None], leases: list[Lease]) -> None:
         while not end.done() and (held := self._held(leases)):
-            left_s = min([it.due_at(RENEW_LATEST) for it in held]) - self._clock.monotonic()
+            left_s = min([lease.due_at(RENEW_LATEST) for lease in held]) - self._clock.monotonic()
             if left_s <= 0:
                 await self._spawn(self._renew(held))
             else:
@@ -370,7 +372,9 @@ class LeaseRenewer:
 
     def _held(self, leases: list[Lease]) -> list[Lease]:
         return [
-            it for it in leases if it.end_reason != "lost" and self._leases.get(it.task.id) is it
+            lease
+            for lease in leases
+            if lease.end_reason != "lost" and self._leases.get(lease.task.id) is lease
         ]
 
     # --- fallback -------------------------------------------------------------------------------
@@ -470,7 +474,10 @@ class LeaseRenewer:
             await self._clock.sleep(WATCH_S)
             leases = [lease for lease in self._idle_leases() if lease.task.id in self._watched]
             for at in range(0, len(leases), MAX_BATCH):
-                batch = {(it.task.id, it.task.version): it for it in leases[at : at + MAX_BATCH]}
+                batch = {
+                    (lease.task.id, lease.task.version): lease
+                    for lease in leases[at : at + MAX_BATCH]
+                }
                 ids = [id_ for id_, _ in batch]
                 with suppress(RaftqError):  # a lasting error also hits the renewals, which log it
                     for task in await self._client.tasks(id=ids, limit=len(ids), omit_values=True):

@@ -197,12 +197,12 @@ class _RootCapture:
     def _install(self, level: int) -> None:
         root = logging.root
         if self._workers == 1:
-            has_handler = any(it.name != STDERR_HANDLER for it in root.handlers)
+            has_handler = any(handler.name != STDERR_HANDLER for handler in root.handlers)
             self._is_configured = has_handler or root.level != logging.WARNING
         # Keep warnings on stderr: Python stops using ``lastResort`` as soon as any handler exists.
         if not root.handlers and logging.lastResort:
             self._add(logging.lastResort)
-        if not any(isinstance(it, JobLogHandler) for it in root.handlers):
+        if not any(isinstance(handler, JobLogHandler) for handler in root.handlers):
             self._add(JobLogHandler())
         # Lower the default level, because records below it are never created.
         if root.level > level and not self._is_configured:

@@ -229,7 +229,7 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
             other.disabled = False
     handlers = logger.handlers + (logging.root.handlers if logger.propagate else [])
     # Keep the program's own logging setup. A ``JobLogHandler`` does not count, because it prints nothing.
-    if not all(isinstance(it, JobLogHandler) for it in handlers):
+    if not all(isinstance(handler, JobLogHandler) for handler in handlers):
         yield
         return
     handler = logging.StreamHandler(non_blocking(sys.stderr))

@@ -144,17 +144,19 @@ class Committer:
         await asyncio.sleep(0)
         self._is_scheduled = False
         batch = self._waiting[:MAX_PARTS]
-        parts = [it.operations for it in batch if isinstance(it.operations, Modification)]
+        parts = [
+            commit.operations for commit in batch if isinstance(commit.operations, Modification)
+        ]
         changed = {change.id for part in parts for change in part.changes}
         # Hold the batch back while an append to one of its tasks is in flight. An interrupted workflow does not wait
         # for its append, and its release must not overtake that append.
         if any(changed & appended for appended in self._in_flight):
             return
-        if any(type(it.operations) is not Target for it in batch):
+        if any(type(commit.operations) is not Target for commit in batch):
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
         # Use getattr, because a handler may have returned objects of any type.
-        appended = {getattr(it, "id", "") for part in parts for it in part.appends}
+        appended = {getattr(append, "id", "") for part in parts for append in part.appends}
         self._in_flight.append(appended)
         self._sent_s = self._clock.monotonic()
         self._schedule()
@@ -167,7 +169,9 @@ class Committer:
     async def _send(self, commits: Sequence[_Commit]) -> None:
         """Send commits once. Retries run in the background, because later commits may free capacity for them."""
         modification = _merge(commits)
-        if any(it.id in appended for appended in self._uploads for it in modification.changes):
+        if any(
+            change.id in appended for appended in self._uploads for change in modification.changes
+        ):
             # A release must not overtake a large append to its task. So pretend that each commit is large, which queues
             # it separately behind that upload.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
@@ -180,7 +184,9 @@ class Committer:
             starts = range(0, len(commits), count)
             await asyncio.gather(*[self._send(commits[at : at + count]) for at in starts])
         else:
-            self._uploads.append(appended := {getattr(it, "id", "") for it in modification.appends})
+            self._uploads.append(
+                appended := {getattr(append, "id", "") for append in modification.appends}
+            )
             self._spawn(self._upload(commits, error.size_bytes, appended))
 
     async def _upload(
@@ -189,7 +195,7 @@ class Committer:
         """Send a large request once, with the versions that its tasks have after their leases were extended."""
         assert self._leases is not None
         modification, began_s = _merge(commits), self._clock.monotonic()
-        named = {(it.id, it.version) for it in (*modification.changes, *modification.deletes)}
+        named = {(part.id, part.version) for part in (*modification.changes, *modification.deletes)}
         was_cancelled = {
             lease: lease.is_cancelled
             for lease in self._leases
@@ -296,12 +302,14 @@ def _is_retryable(error: Exception) -> bool:
 
 def _smaller(modification: Modification) -> Modification | None:
     """Return the modification without its logs, or else without the results of its deletes; None if it has neither."""
-    if any(getattr(it, "log", "") for it in (*modification.changes, *modification.deletes)):
+    if any(getattr(part, "log", "") for part in (*modification.changes, *modification.deletes)):
         changes = [
-            replace(it, log="") if isinstance(it, Change) else it for it in modification.changes
+            replace(change, log="") if isinstance(change, Change) else change
+            for change in modification.changes
         ]
         bare = [
-            it._replace(log="") if isinstance(it, Delete) else it for it in modification.deletes
+            delete._replace(log="") if isinstance(delete, Delete) else delete
+            for delete in modification.deletes
         ]
         return replace(modification, changes=changes, deletes=bare)
     deletes = [

@@ -91,8 +91,13 @@ def with_versions(operations: Operations, versions: dict[str, int]) -> Modificat
     parts = (
         operations if isinstance(operations, Modification) else Modification(deletes=[operations])
     )
-    changes = [replace(it, version=versions.get(it.id, it.version)) for it in parts.changes]
-    deletes = [_update_own_delete(it, versions.get(it.id, it.version)) for it in parts.deletes]
+    changes = [
+        replace(change, version=versions.get(change.id, change.version)) for change in parts.changes
+    ]
+    deletes = [
+        _update_own_delete(delete, versions.get(delete.id, delete.version))
+        for delete in parts.deletes
+    ]
     return replace(parts, changes=changes, deletes=deletes)
 
 
