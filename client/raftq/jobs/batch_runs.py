@@ -38,7 +38,8 @@ def batch_handler_of(function: JobFunction[..., Any], middlewares: Sequence[Midd
 async def _run_async(
     function: JobFunction[..., Any], middlewares: Sequence[Middleware], _task: Task, call: BatchCall
 ) -> list[object]:
-    app, batch = function.app, BatchRun(function, call)
+    app = function.app
+    batch = BatchRun(function, call)
     for context in call.contexts:
         try:
             if run := batch.begin(context):
@@ -63,7 +64,8 @@ async def _run_async(
 def _run_sync(
     function: JobFunction[..., Any], middlewares: Sequence[Middleware], _task: Task, call: BatchCall
 ) -> list[object]:
-    app, batch = function.app, BatchRun(function, call)
+    app = function.app
+    batch = BatchRun(function, call)
     for context in call.contexts:
         try:
             if run := batch.begin(context):
@@ -89,7 +91,8 @@ class BatchRun:
     def __init__(self, function: JobFunction[..., Any], call: BatchCall) -> None:
         self.runs: list[Run] = []  # the runs of the jobs that take part in the call
         self.items: list[Any] = []
-        self._function, self._call = function, call
+        self._function = function
+        self._call = call
         self._config = spec_of(function).config
         self._is_strict = self._config.order == "strict"
         self._group = ""  # the group of the first job in the call

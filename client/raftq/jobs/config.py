@@ -151,8 +151,10 @@ def check_pool(owner: str, pool: object) -> None:
 
 def config_of(queue: str, options: JobOptions) -> JobConfig:
     """Convert the options of the function with this queue. Raise ValueError or TypeError if one is invalid."""
-    backoff, expires = options.get("backoff"), options.get("expires")
-    timeout, keep = options.get("timeout"), options.get("keep")
+    backoff = options.get("backoff")
+    expires = options.get("expires")
+    timeout = options.get("timeout")
+    keep = options.get("keep")
     config = JobConfig(
         attempts=options.get("attempts", MAX_ATTEMPTS),
         backoff=None if backoff is None else backoff_of(backoff),

@@ -55,7 +55,8 @@ class PendingJobs:
                 self._move_behind_dependencies(first_ref, ref)
             first_ref.dependencies = ref.dependencies
             self._by_id[first_ref.id] = first, replace(insert, id=first_ref.id)
-        ref.id, job.is_new = first_ref.id, job.is_replacement
+        ref.id = first_ref.id
+        job.is_new = job.is_replacement
         first_ref.repeats.append(ref)
 
     def _move_behind_dependencies(self, replaced: JobRef, replacement: JobRef) -> None:
@@ -80,7 +81,8 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
     """Update a handle from the response to its insert."""
-    job.is_new, ref = not inserted.duplicate, ref_of(job)
+    job.is_new = not inserted.duplicate
+    ref = ref_of(job)
     for each in (ref, *ref.repeats):
         each.id = inserted.id
 

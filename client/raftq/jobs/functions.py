@@ -316,7 +316,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     def _unscheduling(self, key: str) -> Callable[..., Coroutine[Any, Any, bool]]:
         refuse_options(self._options.keys() - _SCHEDULE_OPTIONS, "a schedule", "leave it out")
-        key, group = stored_key(key), self._options.get("group", UNSET)
+        key = stored_key(key)
+        group = self._options.get("group", UNSET)
         return partial(AsyncClient.delete_schedule, function=self.queue, key=key, group=group)
 
 
@@ -386,7 +387,8 @@ def enqueue_prepared(job: Job[R], insert: Insert) -> Job[R]:
 def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
     refuse_workflow_body()
-    app, connection = job.function.app, options_of(job.function).get("connection")
+    app = job.function.app
+    connection = options_of(job.function).get("connection")
     if connection is None and _try_defer(job, insert):
         return None
     if connection is not None and insert.after:
@@ -428,7 +430,8 @@ def prepare(
 ) -> tuple[Job[R], Insert]:
     """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
     _refuse_while_worker_loads(function)
-    spec, options = spec_of(function), options_of(function)
+    spec = spec_of(function)
+    options = options_of(function)
     value, header, parents = _encode_arguments(function, args, kwargs)
     dependencies = {}
     if parents or "after" in options:
@@ -447,7 +450,8 @@ def prepare(
     if job.is_replacement:
         _check_replacement(options)
     # Send these options with each job, because the function's record may be missing or from another release.
-    keep_ms, expires_ms = kept_for_ms(function), options.get("expires_ms", spec.config.expires_ms)
+    keep_ms = kept_for_ms(function)
+    expires_ms = options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
         function.queue,
         value,

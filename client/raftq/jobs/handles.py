@@ -189,11 +189,13 @@ class JobRef:
 
     def found(self, id_: str) -> None:
         """Record the id from a response."""
-        self.id, self.has_id = id_, True
+        self.id = id_
+        self.has_id = True
 
     def check_is_sent(self) -> None:
         """Raise MisuseError if the job is still in an unsent batch, or if ``with_start`` is used inside a batch."""
-        batch, key = current_batch.get(), "" if self.start else self.key
+        batch = current_batch.get()
+        key = "" if self.start else self.key
         is_affected = self.start is not None or self.is_by_key
         if self.is_in_batch or (
             is_affected and batch and batch.has(self.function.app, self.function.queue, key)
@@ -313,7 +315,8 @@ class Job(MigrationHints, Generic[R_co]):
             raise await job_not_found(
                 client, self._ref.id, [self.function.queue], error.detail
             ) from None
-        state, reason = task.state, ""
+        state = task.state
+        reason = ""
         assert state  # the node sets the state in the response to each read
         if state == "cancelled" and task.queue == self.function.queue:
             reason = "it was cancelled, and its function has not ended yet"

@@ -61,7 +61,8 @@ class Resource(Generic[T]):
             return
         try:
             if (pid := os.getpid()) not in self._opened:
-                stack, context = ExitStack(), Context()
+                stack = ExitStack()
+                context = Context()
                 self._opened[pid] = (context.run(stack.enter_context, self._open()), stack, context)
                 atexit.register(self._close)
         except BaseException as error:  # noqa: BLE001 - the caller raises it, unless it has timed out

@@ -64,7 +64,8 @@ class FinalCommitSize:
                 f" of {max_bytes / 2**20:.0f} MiB together,"
                 " and each of their dependencies counts as one: enqueue a few jobs that enqueue the others"
             )
-        self._operations, self._bytes = count, size_bytes
+        self._operations = count
+        self._bytes = size_bytes
 
 
 def _size_of(modification: Modification, max_value_bytes: int) -> int:
@@ -176,7 +177,8 @@ class RunState:
         """Make the handle refer to this job. Warn if a delay or other arguments suggest that it should run again."""
         if conflict := key_conflict(insert.queue, insert.key, insert.group, self.task.group):
             raise InvalidRequest(conflict)
-        ref_of(job).id, job.is_new = self.id, False
+        ref_of(job).id = self.id
+        job.is_new = False
         spec = spec_of(self._function)
         if insert.delay or insert.at or insert.after:
             self._warn_of_duplicate("for later")

@@ -96,7 +96,8 @@ class Run:
         """
         if isinstance(self._header, InvalidHeader):
             raise Reject(self._header.reason)
-        function, task = self._function, self._task
+        function = self._function
+        task = self._task
         if task.claims > 1 or not 0 < task.expires_ms <= job_state.incompatible_ms(task):
             return None
         _log.warning(
@@ -154,7 +155,8 @@ class Run:
             return
         try:
             text = encode_json(results.of_success(self._task, fields), sys.maxsize)
-            self._result, self._result_bytes = text, len(text)
+            self._result = text
+            self._result_bytes = len(text)
         except InvalidRequest as error:  # for example, the result contains infinity
             raise Reject(f"the function has run, but {error}") from error
 

@@ -54,7 +54,9 @@ class StreamReader:
         self, id_: str, after: int, in_memory: InMemory | None = None, *, is_by_key: bool = False
     ) -> None:
         self.is_over = False
-        self._id, self._after, self._in_memory = id_, after % _POSITIONS, in_memory
+        self._id = id_
+        self._after = after % _POSITIONS
+        self._in_memory = in_memory
         self._first = first_cursor_of(id_) if is_by_key else 0
         if after and after - self._after not in (self._first, first_cursor_of(id_)):
             raise InvalidRequest(
@@ -78,7 +80,8 @@ class StreamReader:
             raise TimeoutError(
                 f"the job {self._id!r} has not ended, and no job is running"
             ) from None
-        self._after, self.is_over = events[-1].cursor, events[-1].type == "end"
+        self._after = events[-1].cursor
+        self.is_over = events[-1].type == "end"
         return (
             [replace(event, cursor=self._first + event.cursor) for event in events]
             if self._first

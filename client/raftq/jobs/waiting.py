@@ -75,7 +75,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
     def _next_poll(self) -> tuple[JobApp, dict[int, J]]:
         if poll := next(self._polls, None):
             return poll
-        job, left = next(iter(self._pending.values())), len(self._pending)
+        job = next(iter(self._pending.values()))
+        left = len(self._pending)
         test = app_state(job.function.app).in_memory
         hint = "; in a test, call InMemoryApp.advance()" if test and not test.inline_runner else ""
         raise TimeoutError(f"{left} of {self._total} jobs have not ended yet, such as {job}{hint}")
@@ -91,7 +92,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
                 jobs = [(at, job) for at, job in self._pending.items() if job.function.app is app]
                 for start in range(0, len(jobs), JOBS_PER_POLL):
                     yield app, (polled := dict(jobs[start : start + JOBS_PER_POLL]))
-                    now, left = SYSTEM_CLOCK.monotonic(), len(polled.keys() & self._pending.keys())
+                    now = SYSTEM_CLOCK.monotonic()
+                    left = len(polled.keys() & self._pending.keys())
                     last_end_at = now if left < len(polled) else last_end_at
                     pause_s = max(MIN_PAUSE_S, left / MAX_READS_PER_S, (now - last_end_at) / 4)
                     self._next_poll_at = now + min(pause_s, MAX_PAUSE_S)
@@ -102,7 +104,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
     async def _poll(self, jobs: dict[int, J], client: AsyncClient) -> list[int]:
         """Return the positions of those jobs that have ended."""
         await SYSTEM_CLOCK.sleep_until(min(self._next_poll_at, self._deadline))
-        ids, ended = {ref_of(job).id for job in jobs.values()}, []
+        ids = {ref_of(job).id for job in jobs.values()}
+        ended = []
         try:
             tasks = {
                 task.id: task
@@ -119,7 +122,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
 
 
 async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task]) -> bool:
-    ref, queue = ref_of(job), job.function.queue
+    ref = ref_of(job)
+    queue = job.function.queue
     task = tasks.get(ref.id)
     if ref.is_by_key and (task is None or task.queue != queue or task.cancelled):
         task = await ref.look_up(client)  # another job may have the key by now

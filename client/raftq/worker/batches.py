@@ -58,11 +58,13 @@ class BatchCall:
         """Calls a function so that the worker can interrupt it, like ``HandlerChannel.call``."""
         self.left: dict[Context, object] = {}
         """The outcomes that :meth:`leave` has set."""
-        self._services, self._config = services, config
+        self._services = services
+        self._config = config
         self._waiting: dict[Context, tuple[TaskRun, asyncio.Future[Any]]] = {}
         self._interrupted: dict[Context, BaseException] = {}  # the reason for each interrupted run
         self._work: asyncio.Future[Any] | None = None
-        self._interruptible, self._attempt = InterruptibleCall(), AttemptThreads()
+        self._interruptible = InterruptibleCall()
+        self._attempt = AttemptThreads()
         # These fields are set when the call has ended.
         self._called: list[Context] = []
         self._has_raised = False
@@ -77,7 +79,8 @@ class BatchCall:
 
     def join(self, run: TaskRun) -> "asyncio.Future[Any]":
         """Return a future for the outcome of a run. All runs must join in the same turn of the event loop."""
-        loop, context = self._services.threads.loop, run.lease.context
+        loop = self._services.threads.loop
+        context = run.lease.context
         if not self.contexts:
             loop.call_soon(self._start)
         self.contexts.append(context)
@@ -86,7 +89,9 @@ class BatchCall:
         return outcome
 
     def _start(self) -> None:
-        services, handler, task = self._services, self._config.handler, self.contexts[0].task
+        services = self._services
+        handler = self._config.handler
+        task = self.contexts[0].task
         self.call = self._interruptible.run
         if self._config.timeout_s is not None and (shared := services.shared):
             claims = task.claims if len(self.contexts) == 1 else _NO_CLAIM
@@ -96,7 +101,8 @@ class BatchCall:
                 watched = partial(shared.call_async, limit, handler.function)
                 handler = replace(handler, function=watched)
         log = self._share_log()
-        name, variables = f"{task.queue} {task.id}", services.contexts.new(task, log)
+        name = f"{task.queue} {task.id}"
+        variables = services.contexts.new(task, log)
         try:
             self._work = handler.start(
                 services.threads, task, self, attempt=self._attempt, variables=variables, name=name
@@ -111,7 +117,8 @@ class BatchCall:
     def _share_log(self) -> AttemptLog:
         """Return the log of the call, whose lines each run commits as its own."""
         tasks = [context.task for context in self.contexts]
-        ids, others = ",".join(task.id for task in tasks[:_NAMED_JOBS]), len(tasks) - _NAMED_JOBS
+        ids = ",".join(task.id for task in tasks[:_NAMED_JOBS])
+        others = len(tasks) - _NAMED_JOBS
         log = AttemptLog(f"{ids},+{others}" if others > 0 else ids, self._config.new_lines(*tasks))
         for run, _ in self._waiting.values():
             run.attempt_log.lines = log.lines
@@ -178,7 +185,8 @@ class BatchCall:
         """Adapt ``completion``, which the retry policy has chosen for a single task, to the retry rules of a batch."""
         if completion.kind not in ("retried", "moved"):
             return completion
-        context, attempts = run.lease.context, self._config.policy.attempts
+        context = run.lease.context
+        attempts = self._config.policy.attempts
         is_final = completion.kind == "moved"
         has_call_failed = (self._has_raised or has_timed_out) and context not in self.left
         is_shared = has_call_failed and len(self.contexts) - len(self.left) > 1
@@ -187,7 +195,8 @@ class BatchCall:
         max_batch = self._max_batch_after_failure(context, is_final) if has_call_failed else 0
         attempt = next_attempt(context.task)
         if 0 < attempts <= attempt + 1:
-            attempt, max_batch = max(attempts - 1, context.task.attempt), 1
+            attempt = max(attempts - 1, context.task.attempt)
+            max_batch = 1
         is_split = max_batch > 0 and len(self._called) > 1
         change = self._retry(context.task, completion, is_early=is_split)
         # Hide the application's error message, which may quote another task of the batch. An error without application

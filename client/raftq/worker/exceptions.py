@@ -73,7 +73,8 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
             raise ValueError(f'scope= is "job", "group" or "queue", not {scope!r}')
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
-        self.reason, self.scope = reason, scope
+        self.reason = reason
+        self.scope = scope
 
 
 class IncompatibleCode(Snooze):

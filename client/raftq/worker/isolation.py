@@ -68,7 +68,8 @@ class Isolation:
 
     async def _wait_until_alone(self, suspect: TaskRun) -> bool:
         """Return True when the other runs have ended or the suspect is lost or cancelled, or False after a timeout."""
-        lease, leases = suspect.lease, self._services.leases
+        lease = suspect.lease
+        leases = self._services.leases
         task = lease.task
         text = "%d consecutive leases of task %s of %s have expired: it runs alone in this process"
         _log.warning(text, task.expired_leases, task.id, task.queue)

@@ -12,7 +12,8 @@ _POLL_S: Final = 0.1  # a thread can be interrupted only while it runs Python co
 
 def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Return the coroutine's result. If the handler is interrupted, cancel the coroutine and wait for its end."""
-    loop, ended = worker_loop.get(), threading.Event()
+    loop = worker_loop.get()
+    ended = threading.Event()
     started: list[asyncio.Task[Any]] = []
 
     async def run() -> Any:

@@ -49,7 +49,8 @@ class CallHistory:
         """
         if self._probes >= FIRST_PROBES and 0 <= now_ms - self._probed_ms < PROBE_INTERVAL_MS:
             return False
-        self._probes, self._probed_ms = self._probes + 1, now_ms
+        self._probes = self._probes + 1
+        self._probed_ms = now_ms
         return True
 
 

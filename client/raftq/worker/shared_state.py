@@ -260,7 +260,8 @@ class SharedState:
             row = self._free_rows.pop()
         except IndexError:
             row = 0
-        watch, at = _Watch(row), _ROWS_AT + row * _ROW.size
+        watch = _Watch(row)
+        at = _ROWS_AT + row * _ROW.size
         deadline = time.monotonic() + limit.timeout_s
         _ROW.pack_into(self._memory, at, deadline, in_thread, msgpack.encode(limit))
         try:
@@ -275,7 +276,9 @@ class _Marked(Coroutine[Any, Any, Any]):
     """A coroutine whose row is marked while it executes."""
 
     def __init__(self, shared: SharedState, watch: _Watch, work: Coroutine[Any, Any, Any]) -> None:
-        self._execute, self._watch, self._work = shared.execute, watch, work
+        self._execute = shared.execute
+        self._watch = watch
+        self._work = work
 
     def send(self, value: Any = None) -> Any:
         return self._execute(self._watch, self._work.send, value)

@@ -46,12 +46,14 @@ class Output:
     """The output of one attempt. If a chunk was not stored, ``error`` is set, and the attempt must fail with it."""
 
     def __init__(self, writer: "StreamWriter", step: str, mark: StreamMark = "") -> None:
-        self.step, self.mark = step, mark
+        self.step = step
+        self.mark = mark
         self.error: Exception | None = None
         self.is_used = False
         self.is_closed = False
         self.flushed: asyncio.Future[None] | None = None
-        self._writer, self._size_bytes = writer, 0
+        self._writer = writer
+        self._size_bytes = 0
 
     def emit(self, chunk: Raw) -> None:
         """Queue a chunk of JSON. Thread-safe, and does not block.
@@ -97,7 +99,10 @@ class StreamWriter:
         """The output of a job."""
         self.steps_with_output: set[str] = set()
         """The steps that have emitted before. The output of their next attempt begins with a ``retry`` mark."""
-        self._submit, self._clock, self._loop, self._task = submit, clock, loop, task
+        self._submit = submit
+        self._clock = clock
+        self._loop = loop
+        self._task = task
         # The send queue. An item is a chunk, None for the mark of its output, or a future from ``flush``.
         self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
         self._offset = self._flushes = 0
@@ -166,7 +171,8 @@ class StreamWriter:
 
     def forget_claim(self) -> None:
         """Drop the task's value after the claim. This writer is in a reference cycle, so it is not freed at once."""
-        self._task, self.watch = structs.replace(self._task, value_json=UNSET), lambda _: None
+        self._task = structs.replace(self._task, value_json=UNSET)
+        self.watch = lambda _: None
 
     def _advance(self) -> None:
         """Send the next batch if it is due."""
@@ -175,9 +181,10 @@ class StreamWriter:
             return
         if self._pause is not None:
             self._pause.cancel()
+        self._pause = None
         # Clear ``_is_busy`` before taking the batch, so that a thread whose chunk misses the batch schedules this
         # method again.
-        self._pause, self._is_busy = None, False
+        self._is_busy = False
         if batch := self._take_batch():
             self._is_sending = self._is_busy = True
             self._pause = asyncio.ensure_future(self._clock.sleep(BATCH_INTERVAL_S))
@@ -204,12 +211,15 @@ class StreamWriter:
             # chunks must not appear in the output of the next attempt.
             elif output.error is None and not (output.flushed and output.flushed.done()):
                 batch.setdefault(output, []).append(item)
-                count, size_bytes = count + 1, size_bytes + len(item or b"")
+                count = count + 1
+                size_bytes = size_bytes + len(item or b"")
             self._items.popleft()
         return batch
 
     def _send(self, batch: dict[Output, list[Raw | None]]) -> None:
-        task, offset, emits = self._task, self._offset, []
+        task = self._task
+        offset = self._offset
+        emits = []
         if not self._is_watched:
             self._is_watched = True
             self.watch(task)

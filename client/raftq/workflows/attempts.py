@@ -168,9 +168,12 @@ class Attempt:
         output: Output,
         on_end: Callable[[wire.Event], None],
     ) -> None:
-        self._environment, self._command, self._output = environment, command, output
+        self._environment = environment
+        self._command = command
+        self._output = output
         self._step: StepCall = command.action
-        self._failures, self._has_undo = command.failures, command.undo is not None
+        self._failures = command.failures
+        self._has_undo = command.undo is not None
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # while a thread runs the function
         self._threads = AttemptThreads()
@@ -185,7 +188,8 @@ class Attempt:
         self._work.add_done_callback(self._on_work_done)
         if shared := environment.services.shared:
             shared.add_steps(1)
-        self._shared, self._lines = None, attempt_log.get().lines
+        self._shared = None
+        self._lines = attempt_log.get().lines
         if command.row.undoes and self._lines and not self._lines.pinned:
             self._lines.pin()
         err = environment.context.task.err
@@ -195,7 +199,8 @@ class Attempt:
         elif timeout_s := self._step.config.timeout_s:
             error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
             self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
-            task, self._shared = environment.context.task, environment.services.shared
+            task = environment.context.task
+            self._shared = environment.services.shared
             which = (
                 f"attempt {command.failures + 1} of step {command.number} has blocked its worker"
             )
@@ -218,7 +223,8 @@ class Attempt:
     def _interrupt(self, reason: BaseException) -> None:
         if self._interruption is not None or self._work is None or self._work.done():
             return
-        self._interruption, self._threads.is_interrupted = reason, True
+        self._interruption = reason
+        self._threads.is_interrupted = True
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(STUCK_S, self._report_stuck)
@@ -228,7 +234,8 @@ class Attempt:
             self._call.interrupt(reason)
 
     def _report_stuck(self) -> None:
-        services, task = self._environment.services, self._environment.context.task
+        services = self._environment.services
+        task = self._environment.context.task
         self.is_stuck = True
         services.on_stuck(f"the step {self._command.row.name} of task {task.id}")
         services.notify()
@@ -272,7 +279,8 @@ class Attempt:
         self._output.emit(encode_chunk(chunk))
 
     async def _run(self) -> wire.Event:
-        task, command = self._environment.context.task, self._command
+        task = self._environment.context.task
+        command = self._command
         active_run.set(self)
         running_task.set(replace(task, attempt=command.failures))  # for logs
         running_step.set(
@@ -330,7 +338,8 @@ class Attempt:
         json, meta = stored = self._step.codec.encode_result(result)
         calls = calls_of(self._environment.services.client)
         max_bytes = calls.max_value_bytes
-        text, meta_bytes = to_raw(json, max_bytes), len(to_raw(meta, max_bytes)) if meta else 0
+        text = to_raw(json, max_bytes)
+        meta_bytes = len(to_raw(meta, max_bytes)) if meta else 0
         if (copy := copy_from_trial(stored)) is not None:
             self._command.known_result = text, copy
         done = wire.Done(self._command.number, text, meta or None)
@@ -348,8 +357,10 @@ class Attempt:
 
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
         """Run the undo of a step whose result cannot be stored, with retries. Return why the undo failed, or ""."""
-        failures, key = 0, f"{self._command.key}.undo"
-        self._shared, self._is_undoing = None, True
+        failures = 0
+        key = f"{self._command.key}.undo"
+        self._shared = None
+        self._is_undoing = True
         while True:
             try:
                 self._step = prepare(result)
@@ -451,7 +462,8 @@ class Attempt:
         return self._step.is_final(error, self._failures)
 
     def _event_for(self, error: BaseException) -> wire.Event:
-        number, failures = self._command.number, self._failures
+        number = self._command.number
+        failures = self._failures
         if self._is_stopped:
             return wire.Stopped(number)
         if self._interruption is not None:
@@ -476,7 +488,8 @@ class Attempt:
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
         if self._on_end is not None:  # an abandoned attempt has already logged its failure
-            task, command = self._environment.context.task, self._command
+            task = self._environment.context.task
+            command = self._command
             # Log in a callback, so that a logging filter that raises cannot keep the attempt from ending.
             self._loop.call_soon(
                 log_failed_step, task, command.row.name, error, command.failures + 1, pause_ms

@@ -46,7 +46,8 @@ class BodyOutput:
 
     def for_entry(self) -> list[Raw]:
         """Return the oldest chunks, as many as one entry can store."""
-        chunks, size_bytes = list[Raw](), 0
+        chunks = list[Raw]()
+        size_bytes = 0
         for chunk in (*self._earlier.values(), *self._new.values()):
             if len(chunks) == MAX_BATCH_CHUNKS or size_bytes >= MAX_BATCH_BYTES:
                 break
@@ -63,7 +64,8 @@ class BodyOutput:
         """Forget the chunks of an entry that this worker has just stored."""
         if self:
             rest = [*self._earlier.items(), *self._new.items()][len(entry.emitted) :]
-            self._earlier, self._new = dict(rest), {}
+            self._earlier = dict(rest)
+            self._new = {}
 
     def note_replayed(self, entry: JournalEntry, *, is_superseded: bool) -> None:
         """After replaying an entry, drop the re-emitted chunks that the stream already has."""
@@ -85,14 +87,17 @@ class MapProgress:
     """Emits the progress of a ``flow.map`` to ``output``, if given. New counts replace those not yet stored."""
 
     def __init__(self, output: BodyOutput | None, name: str, total: int) -> None:
-        self._output, self._name, self._total = output, name, total
+        self._output = output
+        self._name = name
+        self._total = total
         self._done = self._failed = 0
         self._key: int | None = None
 
     def add(self, *, done: int = 0, failed: int = 0) -> None:
         """Count children that have ended, and emit the counts."""
         if self._output is not None:
-            self._done, self._failed = self._done + done, self._failed + failed
+            self._done = self._done + done
+            self._failed = self._failed + failed
             counts = {"done": self._done, "failed": self._failed, "total": self._total}
             chunk = Raw(json.encode({"map": self._name, **counts}))
             self._key = self._output.add(chunk, replaces=self._key)

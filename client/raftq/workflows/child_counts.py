@@ -26,7 +26,8 @@ class ChildCounts:
 
     def begin_map(self, items: int) -> int:
         """Count the items of a map, and return its number."""
-        self.maps, self.unstarted = self.maps + 1, self.unstarted + items
+        self.maps = self.maps + 1
+        self.unstarted = self.unstarted + items
         return self.maps
 
     def end_map(self, unstarted: int) -> None:

@@ -62,9 +62,11 @@ def supersedes(entries: Sequence[JournalEntry]) -> bool:
 def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     """Return the entries as the body is to see them."""
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
-    result, superseded = list(entries), set[int]()
+    result = list(entries)
+    superseded = set[int]()
     redone = {number for found in redos.values() for redo in found for number in redo.numbers}
-    taken_back, is_superseded = set[int](), False
+    taken_back = set[int]()
+    is_superseded = False
     for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
         # The body must not see the failure of a command that a requeue repeats.
         failures = [
@@ -99,7 +101,8 @@ def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[in
     Return the indexes of the entries that are still undecided, because no code has continued after them yet. A patch
     that a recorded command may depend on can be dropped, but not added.
     """
-    undecided, is_unused = set[int](), False
+    undecided = set[int]()
+    is_unused = False
     confirmed: list[str] | None = None
     for index in reversed(range(len(entries)) if superseded else ()):
         entry = entries[index]

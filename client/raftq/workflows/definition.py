@@ -115,7 +115,8 @@ class Workflow(JobFunction[P, R_co]):
         if not job.key or insert.after:
             raise TypeError("with_start needs options(key=…), and takes no jobs as arguments")
         handle = self.job(job.key)
-        ref_of(handle).start, handle.is_new = insert, False
+        ref_of(handle).start = insert
+        handle.is_new = False
         return handle
 
     async def alist(

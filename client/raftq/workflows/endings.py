@@ -58,7 +58,9 @@ class Endings:
     """
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal) -> None:
-        self._function, self._task, self._journal = function, task, journal
+        self._function = function
+        self._task = task
+        self._journal = journal
         self.progress: bytes | None = None
         """The progress to store, as JSON. None until it first differs from the progress of the claimed task."""
 
@@ -117,7 +119,8 @@ class Endings:
 
     def code_changed(self, error: CodeChanged, machine: WorkflowMachine, now_ms: int) -> Completion:
         """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
-        task, advice = self._task, self._advice_for_mismatch(error, machine)
+        task = self._task
+        advice = self._advice_for_mismatch(error, machine)
         problem = self._problem("code_changed", str(error), now_ms)
         # Count from the last entry at the earliest: its worker had matching code, but may not have cleared the problem.
         problem.since = max(problem.since, machine.entries[-1].time if machine.entries else 0)
@@ -179,7 +182,8 @@ class Endings:
 
         The last entry says what a requeue repeats.
         """
-        task, failure = self._task, machine.failure(error)
+        task = self._task
+        failure = machine.failure(error)
         # Begin the error with the step's name, without arguments, because failures are grouped by that beginning.
         step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
@@ -223,7 +227,8 @@ class Endings:
         change = replace(change, snooze="job")
         # Carry unread signals over in the new journal. They must not go into the job header, which any producer can
         # forge.
-        events, entries = machine.carried(), []
+        events = machine.carried()
+        entries = []
         while count := count_fitting(events):
             entries.append(wire.JournalEntry(now_ms, events[:count]))
             events = events[count:]

@@ -331,9 +331,12 @@ class AsyncFlow(BaseFlow):
         config = spec_of(self._workflow).config
         _check_step(function, config.pool)
         if isinstance(function, JobFunction):
-            config, function = spec_of(function).config, function.function
+            config = spec_of(function).config
+            function = function.function
         named = {str(position): value for position, value in enumerate(args)} | kwargs
-        shown, copies, objects = {}, {}, values.captured_by(function)
+        shown = {}
+        copies = {}
+        objects = values.captured_by(function)
         for name, value in named.items():
             shown[name] = value if type(value) in _SCALARS else to_json_types(value)
             if shown[name] is NOT_JSON:
@@ -493,7 +496,8 @@ class AsyncFlow(BaseFlow):
         """Replace each item in ``results`` with its result."""
         self._check_caller()
         concurrency = self._machine.concurrency_of(f"{function.queue} {len(results)}", concurrency)
-        remaining, errors = iter(enumerate(results)), list[Exception]()
+        remaining = iter(enumerate(results))
+        errors = list[Exception]()
         counts = self._machine.children
         number = counts.begin_map(len(results))
         progress.add()
@@ -505,7 +509,8 @@ class AsyncFlow(BaseFlow):
                     return
                 try:
                     child = cast(Command, self.child(function, item))
-                    child.row.map, child.row.items = number, 0 if index else len(results)
+                    child.row.map = number
+                    child.row.items = 0 if index else len(results)
                     results[index] = await child
                     progress.add(done=1)
                 except Exception as error:  # noqa: BLE001 - it is returned or raised below
@@ -615,12 +620,11 @@ class AsyncFlow(BaseFlow):
         received = await self._next_signal(signals, timeout)
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
+            machine.receiving_tasks[task] = received
             # If this receive races other futures, treat it as having ended when its signal arrived.
-            machine.receiving_tasks[task], task.ended_in = received, received.arrival
-        signal, value = (
-            next(signal for signal in signals if signal.name == received.signal.name),
-            received.value,
-        )
+            task.ended_in = received.arrival
+        signal = next(signal for signal in signals if signal.name == received.signal.name)
+        value = received.value
         if types_of(signal).is_update:
             stored = partial(machine.replies.stored, received.number)
             value = UpdateRequest(signal, value, partial(self._answer, received.number), stored)
@@ -638,7 +642,9 @@ class AsyncFlow(BaseFlow):
         """
         types = {signal.name: types_of(signal).value for signal in signals}
         may_wait = [signal.name for signal in signals if not types_of(signal).is_update]
-        machine, names, deadline = self._machine, tuple(types), None
+        machine = self._machine
+        names = tuple(types)
+        deadline = None
         try:
             while (received := machine.take_signal(types, may_wait)) is None:
                 deadline = deadline or self._timeout_of(names, timeout)
@@ -666,7 +672,8 @@ class AsyncFlow(BaseFlow):
         self._machine.answer(number, reply)
 
     def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
-        machine, purpose = self._machine, SIGNAL_TIMEOUT + names[0]
+        machine = self._machine
+        purpose = SIGNAL_TIMEOUT + names[0]
         if timeout is not None:
             return machine.timer(self._time_after(timeout), purpose)
         # During replay, use a placeholder, because an earlier release may have had a timeout here that has expired.
@@ -722,7 +729,8 @@ def _check_step(function: Any, pool: str, advice: str = "") -> Any:
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, JobFunction):
-        config, advice = spec_of(function).config, advice or f"write flow.child({function.name}, …)"
+        config = spec_of(function).config
+        advice = advice or f"write flow.child({function.name}, …)"
         if spec_of(function).is_workflow:
             raise MisuseError(f"a workflow cannot be a step: {advice}")
         if config.batch_size:

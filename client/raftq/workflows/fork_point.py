@@ -32,7 +32,9 @@ class ForkPoint(Generic[C]):
         """Whether the body is between the fork point and ``Forked``."""
         self.asked: list[C] = []
         """The commands that were pending at the fork point, if that is in the current entry."""
-        self._on_pass, self._pending, self._is_answered = on_pass, pending, is_answered
+        self._on_pass = on_pass
+        self._pending = pending
+        self._is_answered = is_answered
         # The rest of the journal while the fork point is ahead, and otherwise empty.
         self._entries: Sequence[JournalEntry] = ()
         # The commands and answers that are still to come before the fork point. They are counted by kind and name,
@@ -79,7 +81,9 @@ class ForkPoint(Generic[C]):
                 entry for entry in entries[1:] if any(isinstance(e, Forked) for e in entry.events)
             )
             self._recorded_patches = next((entry.patches for entry in forked), None)
-            self._entries, self.is_passed, self.asked = (), True, list(self._pending())
+            self._entries = ()
+            self.is_passed = True
+            self.asked = list(self._pending())
             self._on_pass(entries[0])
 
     def patched(self, name: str) -> bool:

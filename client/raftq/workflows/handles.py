@@ -178,8 +178,7 @@ class WorkflowHandle(Job[R_co]):
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())
-        # In a test, neither a worker nor the clock runs while the sender waits. So send the signal, run the workflow
-        # here, and then ask for the outcome.
+        # In a test, no worker runs while the sender waits. So send the signal, run the workflow here, and ask again.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
             start = self._start()
@@ -313,7 +312,8 @@ class WorkflowHandle(Job[R_co]):
 
 
 def _error_of(name: str, reply: DeliveryReply) -> RaftqError:
-    why, id_ = f": {reply.reason}" if reply.reason else "", reply.signal_id or ""
+    why = f": {reply.reason}" if reply.reason else ""
+    id_ = reply.signal_id or ""
     match reply.state:
         case "dropped":
             return SignalDropped(f"the signal {name} was dropped{why}")
@@ -329,7 +329,8 @@ def _error_of(name: str, reply: DeliveryReply) -> RaftqError:
             error = SignalTimeout(
                 f"the signal {name} is {how}{why}. To wait longer, send it with id={id_!r}"
             )
-            error.id, error.is_consumed = id_, is_consumed
+            error.id = id_
+            error.is_consumed = is_consumed
             return error
     detail = f"it is not known whether the signal {name} was consumed{why}"
     return OutcomeUnknown(detail, idempotency_key=id_)

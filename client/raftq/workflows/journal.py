@@ -70,7 +70,8 @@ async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list
             (task.created, task.version) for task in tasks if task.queue == done_queue(function)
         ]
 
-    before, entries = await versions(), await read_journal(client, id_)
+    before = await versions()
+    entries = await read_journal(client, id_)
     return entries if before and before == await versions() else []
 
 
@@ -167,7 +168,8 @@ class Journal:
         return Bookmark(self.run, self._end - 1, text, self.size_bytes) if text else None
 
     async def _read_from(self, position: int) -> tuple[list[Raw], list[LogRecord]]:
-        client, task = self._services.client, self._task
+        client = self._services.client
+        task = self._task
         try:
             logs = await self._read_logs(journal=position, inbox=0, version=task.version)
             texts = await through_outages(
@@ -177,8 +179,10 @@ class Journal:
             raise Snooze(0) from None
         self.run = wire.run_of(task.id, task.created, logs.journal.start)
         self.length = logs.journal.position - logs.journal.start + len(texts)
-        self._end, self._inbox_start = logs.journal.end, logs.inbox.start
-        self._start, self.has_stream = logs.journal.start, logs.stream.end > 0
+        self._end = logs.journal.end
+        self._inbox_start = logs.inbox.start
+        self._start = logs.journal.start
+        self.has_stream = logs.stream.end > 0
         self.unread = logs.inbox.end - logs.inbox.start
         self.last_status = wire.decode_waits(logs.status or b"{}")
         return texts, logs.inbox.records
@@ -238,7 +242,8 @@ class Journal:
             raise self._pause_for(error)
         if error is not None:
             raise error
-        self._end, self.length = self._end + 1, self.length + 1
+        self._end = self._end + 1
+        self.length = self.length + 1
         self._inbox_start += draft.message_count
         self.unread -= draft.message_count
         self.size_bytes += len(text)

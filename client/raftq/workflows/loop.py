@@ -121,7 +121,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
 
     def __init__(self, start_timer: Callable[[int, str], asyncio.Future[Any]]) -> None:
         self.now_ms = self.runs = 0
-        self.serials, self.optional_serials = count(), count(-2, -1)
+        self.serials = count()
+        self.optional_serials = count(-2, -1)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The unfinished tasks. The references are strong, so that garbage collection cannot affect a replay."""
         self._ready: deque[asyncio.Handle] = deque()
@@ -155,7 +156,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
 
     def _note_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         if isinstance(task := asyncio.current_task(self), OrderedTask):
-            self._generators[generator], self._exit = task, _Unwind
+            self._generators[generator] = task
+            self._exit = _Unwind
 
     def _run_ready(self) -> None:
         for _ in range(MAX_CALLBACKS):

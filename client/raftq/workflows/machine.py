@@ -132,7 +132,10 @@ class Command(OrderedFuture):
     ) -> None:
         super().__init__(machine.loop, is_optional=is_optional(row))
         machine.loop.check_open()
-        self.row, self.kind, self.action, self.decode = row, row.kind, action, decode
+        self.row = row
+        self.kind = row.kind
+        self.action = action
+        self.decode = decode
         self.asked_at = machine.event_count
         self._machine = machine
         machine.pending[self] = None
@@ -152,7 +155,8 @@ class Command(OrderedFuture):
         if self.row.undoes:
             return False
         if not self.done():
-            self.must_stop, self.cancelled_at = True, self._machine.event_count
+            self.must_stop = True
+            self.cancelled_at = self._machine.event_count
             self._machine.pending.pop(self, None)
             if self.kind == "timer" and self._machine.open.pop(self.number, None) is not None:
                 self._machine.cancelled_timers.append(self.number)
@@ -180,10 +184,12 @@ class WorkflowMachine:
     max_value_bytes = MAX_VALUE_BYTES  # the runner replaces this with the node's limit
 
     def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
-        self.identity, self._inferred = identity, inferred  # see ``patch_inference``
+        self.identity = identity
+        self._inferred = inferred  # see ``patch_inference``
         self.id = identity.id  # while a copied journal is replayed, this is the original's id
         self.children = ChildCounts(self._unfinished_children)
-        self.loop, self.output = BodyLoop(self.timer), BodyOutput()
+        self.loop = BodyLoop(self.timer)
+        self.output = BodyOutput()
         self._init_signals()
         self._init_patches()
         self.pending: dict[Command, None] = {}
@@ -216,8 +222,7 @@ class WorkflowMachine:
         self._is_cancel_delivered = self._was_dead_lettered = False
         self._stopped: list[Command] = []  # children that the held cancellation has stopped
         self._overflow: Reject | None = None  # the error of a full journal
-        # The futures of ``_until``.
-        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see ``_until``
         self._is_draining = False
         # The history that ``failure`` analyses. Times are values of ``event_count``.
         self._failures: list[tuple[int, Command]] = []  # failed commands, with the time of failure
@@ -300,7 +305,8 @@ class WorkflowMachine:
             self._replay_commands(entry, is_superseded=index in superseded)
             self.output.note_replayed(entry, is_superseded=index in superseded)
             self.fork_point.reach()
-        self.is_replaying, self._recorded_patches = False, None
+        self.is_replaying = False
+        self._recorded_patches = None
         self._drop_placeholders()
 
     def _replay_commands(self, entry: JournalEntry, *, is_superseded: bool) -> None:
@@ -314,7 +320,8 @@ class WorkflowMachine:
             if command.kind == "timer" and command.cancelled():
                 # The body has cancelled this timer after the fork point.
                 del self.open[command.number]
-        self.entry_count, self.cancelled_timers = self.entry_count + 1, []
+        self.entry_count = self.entry_count + 1
+        self.cancelled_timers = []
         if is_superseded:
             return
         # Close the timeouts that the entry has cancelled. It may come from a release that has removed them.
@@ -424,7 +431,8 @@ class WorkflowMachine:
             receiving = self._receiving()
             entry.waiting = None if receiving == self._noted_waiting else receiving
             dropped = [item for item in self.read_signals.items() if item[1]]
-            entry.dropped, entry.held = dict(dropped[:_MAX_DROPPED]), self._changes_of_held()
+            entry.dropped = dict(dropped[:_MAX_DROPPED])
+            entry.held = self._changes_of_held()
             entry.postponed = self.postponed.unstored
         if sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
@@ -445,7 +453,8 @@ class WorkflowMachine:
         self.decoded.note_stored(entry.decoded)
         for command, row in zip(commands, entry.commands, strict=True):
             self._open(command, row)
-        self.entry_count, self.cancelled_timers = self.entry_count + 1, []
+        self.entry_count = self.entry_count + 1
+        self.cancelled_timers = []
         self._noted_waiting = self._receiving()
         self._note_held(self._changes_of_held())
         self._new_maps = {}
@@ -500,7 +509,9 @@ class WorkflowMachine:
         self.command_count += 1
         del self.pending[command]
         self.open[self.command_count] = command
-        command.row, command.number, command.refusal = row, self.command_count, None
+        command.row = row
+        command.number = self.command_count
+        command.refusal = None
         command.first_number = command.first_number or command.number
         command.key = command.key or f"{self._run_name}.{command.number}"
         self._last_recorded = command
@@ -508,7 +519,9 @@ class WorkflowMachine:
         self._last_asked_at = max(self._last_asked_at, command.asked_at)
 
     def _clear_metadata(self) -> None:
-        self._new_patches, self._new_receivers, self.read_signals = [], [], {}
+        self._new_patches = []
+        self._new_receivers = []
+        self.read_signals = {}
         self.postponed.unstored = {}
 
     def _describe_state(self) -> str:
@@ -578,7 +591,8 @@ class WorkflowMachine:
         final += [command for command in failed if command.was_undone]
         # A failed undo must stay requeueable despite final failures, because nothing else retries it.
         if undo := next((command for command in failed if command.row.undoes), None):
-            failed, final = [command for command in failed if command not in final], []
+            failed = [command for command in failed if command not in final]
+            final = []
         cause = undo or self._cause_of(error) or next(iter(final), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
@@ -632,7 +646,8 @@ class WorkflowMachine:
         ids = [id_ for id_ in self._signal_ids if id_ not in unread][-wire.MAX_CARRIED_IDS :]
         dropped = self._dropped_ids | {signal.identity() for signal in self.held_signals().values()}
         parts = [ids[at : at + _IDS_PER_EVENT] for at in range(0, len(ids), _IDS_PER_EVENT)]
-        digests, replies = self._signal_ids, self.replies.carried(reversed(ids))
+        digests = self._signal_ids
+        replies = self.replies.carried(reversed(ids))
         seen = [
             wire.Seen(
                 part,
@@ -651,7 +666,10 @@ class WorkflowMachine:
         # Drop the large values now. The machine is in reference cycles, so only a full garbage collection frees it.
         for command in chain(self.open.values(), self.pending):
             command.action = None
-        self.entries, self.undos, self.outcome, self._last_recorded = [], {}, None, None
+        self.entries = []
+        self.undos = {}
+        self.outcome = None
+        self._last_recorded = None
 
     # --- for the body ---------------------------------------------------------------------------
 
@@ -662,7 +680,8 @@ class WorkflowMachine:
         return self._random
 
     def _become_fork(self, entry: JournalEntry) -> None:
-        self._seed, self.id = entry.fork, entry.fork_id
+        self._seed = entry.fork
+        self.id = entry.fork_id
         if self._random is not None:  # reseed in place, because the body may hold a reference
             self._random.seed(self._seed)
 
@@ -691,12 +710,11 @@ class WorkflowMachine:
             undoing = command.undoing
             if undoing is None or self._is_final_failure(undoing):
                 assert command.undo is not None
-                key, undoing = undoing.key if undoing else "", command.undo(result)
-                command.undoing, undoing.key, undoing.row.undoes = (
-                    undoing,
-                    key,
-                    command.first_number,
-                )
+                key = undoing.key if undoing else ""
+                undoing = command.undo(result)
+                command.undoing = undoing
+                undoing.key = key
+                undoing.row.undoes = command.first_number
             await undoing
             self.undos.pop(command, None)
 
@@ -821,7 +839,8 @@ class WorkflowMachine:
 
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
         """Answer an update. A requeue will not retry earlier failed steps, because the sender may act on the reply."""
-        stored, signal = self.replies.answer(number, reply), self.replies.updates[number]
+        stored = self.replies.answer(number, reply)
+        signal = self.replies.updates[number]
         self.payload_bytes += size_of(stored)
         self._last_asked_at = self.event_count
         self._refresh_id(signal)
@@ -844,7 +863,8 @@ class WorkflowMachine:
         """Ask for a timer. The timeout of a wait has a ``purpose``."""
         timer = Command(self, Row("timer", "", at_ms, purpose))
         if purpose == wire.ASYNCIO_TIMEOUT:
-            timer.task, timer.handling = asyncio.current_task(self.loop), sys.exception()
+            timer.task = asyncio.current_task(self.loop)
+            timer.handling = sys.exception()
         return timer
 
     def placeholder(self, purpose: str) -> Command:
@@ -881,9 +901,11 @@ class WorkflowMachine:
     # --- the main task --------------------------------------------------------------------------
 
     def _on_start(self, start: wire.Start) -> None:
-        self._run_name, self._timeout_ms = start.seed, start.timeout_ms
+        self._run_name = start.seed
+        self._timeout_ms = start.timeout_ms
         if not self._seed:  # a fork at the first step has already set the seed
-            self._seed, self.id = start.seed, start.id or self.id
+            self._seed = start.seed
+            self.id = start.id or self.id
         self.started_ms = self.loop.now_ms
         begin = self._body(self, start)
         self._main = self.loop.create_task(self._run(begin))
@@ -977,10 +999,12 @@ class WorkflowMachine:
 
     def _on_requeued(self, requeued: wire.Requeued) -> None:
         command = self.open[requeued.number]
-        command.failures, command.at = 0, self.loop.now_ms
+        command.failures = 0
+        command.at = self.loop.now_ms
 
     def _on_resumed(self, resumed: wire.Resumed) -> None:
-        self.id, self.started_ms = resumed.id, self.loop.now_ms
+        self.id = resumed.id
+        self.started_ms = self.loop.now_ms
 
     def _on_crashed(self, crashed: wire.Crashed) -> None:
         self.open[crashed.number].crashes += 1
@@ -1065,15 +1089,19 @@ class WorkflowMachine:
         self._redone_ms = self.loop.now_ms
         self._was_dead_lettered = self._has_failed() and not redo.predecessors
         if redo.predecessors:
-            self.predecessors, self._run_name = redo.predecessors, self._seed
+            self.predecessors = redo.predecessors
+            self._run_name = self._seed
             for command in self.pending:  # a fork runs these as new work, with new idempotency keys
-                command.first_number, command.key, command.resumes = 0, "", ""
+                command.first_number = 0
+                command.key = ""
+                command.resumes = ""
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
             command.resumes = command.row.child if command.kind == "workflow" else ""
             command.number = command.failures = command.crashes = command.at = 0
             if not command.done():
-                self.pending[command], command.must_stop = None, False
+                self.pending[command] = None
+                command.must_stop = False
 
     def _on_forked(self, forked: wire.Forked) -> None:
         self._timeout_ms = forked.timeout_ms
@@ -1087,7 +1115,8 @@ class WorkflowMachine:
         for number in list(self.open):  # after the redo, only timers are open
             timer = self.open.pop(number)
             self.cancelled_timers.append(number)
-            timer.number, self.pending[timer] = 0, None
+            timer.number = 0
+            self.pending[timer] = None
         for timer in self.pending:
             if timer.kind == "timer" and not timer.is_fixed:
                 at_ms = timer.row.arguments + self.loop.now_ms - self._redone_ms
@@ -1121,7 +1150,8 @@ class WorkflowMachine:
 
     def _request_cancel(self) -> None:
         if not self.is_cancel_requested:
-            self.is_cancel_requested, self._commands_before_cancel = True, self.command_count
+            self.is_cancel_requested = True
+            self._commands_before_cancel = self.command_count
             for command in self.open.values():
                 command.must_stop |= command.kind in CHILD_KINDS
 

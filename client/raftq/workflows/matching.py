@@ -70,7 +70,8 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
 
 
 def _by_time(times: dict[int, int], asked: Sequence[C]) -> dict[int, C]:
-    paired, left = {}, list(asked)
+    paired = {}
+    left = list(asked)
     for index, at_ms in times.items():
         if timer := next((timer for timer in left if timer.row.arguments == at_ms), None):
             paired[index] = timer

@@ -45,7 +45,8 @@ class Cached(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The machine's estimated memory use, capped so that one large workflow fits beside small ones, but not two."""
-        machine, journal_bytes = self.machine, self.bookmark.size_bytes
+        machine = self.machine
+        journal_bytes = self.bookmark.size_bytes
         values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
         estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.event_count
         return self.body_bytes + max(journal_bytes, min(estimate, MAX_BYTES // 2))

@@ -92,7 +92,10 @@ class Runner:
     def __init__(
         self, program: Program, services: WorkerServices, task: Task, context: Context
     ) -> None:
-        self._program, self._services, self._task, self._context = program, services, task, context
+        self._program = program
+        self._services = services
+        self._task = task
+        self._context = context
         self._header = decode_header(task.job_header)
         self._machine = WorkflowMachine(program.body, Identity(task.id, task.key, task.group))
         self._machine.max_value_bytes = calls_of(services.client).node_limits.value_bytes
@@ -201,7 +204,9 @@ class Runner:
                 self._run_body(cached.machine.close)
 
     def _offer_to_cache(self) -> None:
-        program, machine, task = self._program, self._machine, self._task
+        program = self._program
+        machine = self._machine
+        task = self._task
         if machine.event_count >= program.min_cached_events and (mark := self._journal.bookmark()):
             close = partial(self._run_body, machine.close)
             cached = Cached(machine, mark, program.body_bytes, len(task.value_json or b""), close)
@@ -246,7 +251,8 @@ class Runner:
     def _record_crash(self) -> None:
         """Count an expired lease against the steps that were running."""
         now_ms = self._now_ms()
-        steps, suspect = self._due_steps(now_ms), self._suspect_step(now_ms)
+        steps = self._due_steps(now_ms)
+        suspect = self._suspect_step(now_ms)
         # At the next expired lease, the node dead-letters the workflow without running its undos. So on the last
         # chance, fail every step that has crashed before.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
@@ -269,7 +275,8 @@ class Runner:
         return min(suspects, key=lambda step: (step.at, step.number), default=None)
 
     async def _start_event(self) -> wire.Start:
-        program, value = self._program, self._task.value
+        program = self._program
+        value = self._task.value
         if not isinstance(value, dict):
             raise Reject("the value of a workflow is an object with its arguments by name")
         if isinstance(self._header, InvalidHeader):
@@ -296,7 +303,8 @@ class Runner:
         )
 
     async def _take_turns(self) -> Completion:
-        machine, context = self._machine, self._context
+        machine = self._machine
+        context = self._context
         while True:
             self._wakeup.clear()
             now_ms, events = await self._collect()
@@ -338,8 +346,10 @@ class Runner:
         """
         if not self._machine.discarded:
             return
-        writer, numbers = channel_of(self._context).stream_writer(), self._machine.discarded
-        steps, self._machine.discarded = [*map(self._journal.step_in_stream, numbers)], []
+        writer = channel_of(self._context).stream_writer()
+        numbers = self._machine.discarded
+        steps = [*map(self._journal.step_in_stream, numbers)]
+        self._machine.discarded = []
         if not self._journal.has_stream:
             steps = [step for step in steps if step in writer.steps_with_output]
         error = await writer.discard(steps) if steps else None
@@ -367,7 +377,8 @@ class Runner:
 
     def _is_last_entry(self, now_ms: int, fed: list[wire.Event]) -> bool:
         """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
-        machine, commands = self._machine, self._machine.recordable()
+        machine = self._machine
+        commands = self._machine.recordable()
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
@@ -515,12 +526,14 @@ class Runner:
             if messages
             else {}
         )
-        events, at = [], 0
+        events = []
+        at = 0
         for record in messages:
             at = max(at, record.at)
             event: wire.Event
             if record.type == "outcome":
-                command, limit = commands.get(record.id), self._machine.max_value_bytes
+                command = commands.get(record.id)
+                limit = self._machine.max_value_bytes
                 event = (
                     wire.Stopped(0)
                     if command is None
@@ -556,7 +569,8 @@ class Runner:
 
     async def _append(self, now_ms: int, fed: list[wire.Event], message_count: int) -> bool:
         """Store the events with the commands that may begin. Return False if there was nothing."""
-        max_children, self._refusal = MAX_ENTRY_COMMANDS, ""
+        max_children = MAX_ENTRY_COMMANDS
+        self._refusal = ""
         # For a child whose key is in use: the change that frees the key, or None if there is none.
         conflicts: dict[Command, Change | None] = {}
         while True:
@@ -602,7 +616,8 @@ class Runner:
                 return True
 
     def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
-        commands, postponed = self._machine.recordable(), set(self._postponed_steps())
+        commands = self._machine.recordable()
+        postponed = set(self._postponed_steps())
         # Steps and children wait until all validation outcomes are stored, because their arguments may depend on them.
         if not self._machine.decoded.fit(fed):
             return [command for command in commands if command.kind == "timer"]
@@ -648,7 +663,8 @@ class Runner:
 
     def _defer(self, now_ms: int, fed: list[wire.Event], message_count: int) -> None:
         """Leave the last entry to the commit that ends the claim."""
-        commands, self._refusal = self._machine.recordable(), ""
+        commands = self._machine.recordable()
+        self._refusal = ""
         inserts = self._inserts_of(commands, {})
         entry = self._entry(now_ms, fed, commands, inserts)
         childless = self._entry(now_ms, fed, _limited(commands, 0), {}) if inserts else entry
@@ -675,7 +691,9 @@ class Runner:
 
     def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
         """Return the events to store. A full journal cancels the body, and keeps its reserve for the undos."""
-        machine, length, size_bytes = self._machine, self._journal.length, self._journal.size_bytes
+        machine = self._machine
+        length = self._journal.length
+        size_bytes = self._journal.size_bytes
         undos = len(machine.undos)
         if length + undos < MAX_ENTRIES and size_bytes + undos * UNDO_BYTES < MAX_JOURNAL_BYTES:
             return events
@@ -733,7 +751,8 @@ class Runner:
     def _record(self, commands: Sequence[Command], entry: wire.JournalEntry) -> None:
         for number, reason in self._machine.read_signals.items():
             if reason:
-                text, name = "task %s of %s has dropped the signal %s: %s", number.partition(" ")[2]
+                text = "task %s of %s has dropped the signal %s: %s"
+                name = number.partition(" ")[2]
                 _log.warning(text, self._task.id, self._task.queue, name, reason)
         for number, reason in self._machine.postponed.new_reasons().items():
             text = "task %s of %s cannot read the signal %s, which waits for compatible code: %s"
@@ -777,14 +796,16 @@ class Runner:
         elif may_start and not self._context.is_worker_stopping:
             step = self._journal.step_in_stream(command.first_number)
             writer = channel_of(self._context).stream_writer()
-            writer.watch, output = self._poll_faster, writer.output(step)
+            writer.watch = self._poll_faster
+            output = writer.output(step)
             channel_of(self._context).steps = self
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)
             )
 
     async def _follow_child(self, command: Command) -> None:
-        number, child = command.number, command.row.child
+        number = command.number
+        child = command.row.child
         if command.row.refusal is not None:
             self._end_command(wire.Failed(number, command.row.refusal))
         elif command.kind == "enqueue" and command.undo is not None and not child:

@@ -30,7 +30,8 @@ def failing_steps(machine: WorkflowMachine) -> list[Command]:
 
 def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
     """Return the status of a workflow. ``is_held`` means that its worker still holds it, and runs the due steps."""
-    commands, counts = machine.open.values(), machine.children
+    commands = machine.open.values()
+    counts = machine.children
     steps = [command for command in commands if command.kind == "step" and not command.failures]
     running = (
         step.row.name[-_MAX_NAME_CHARS:] for step in steps if not is_held or step.at <= now_ms

@@ -107,7 +107,9 @@ class UpdateRequest(Generic[V, R]):
     ) -> None:
         self.value = value
         """What the sender has passed."""
-        self._signal, self._answer, self._stored = signal, answer, stored
+        self._signal = signal
+        self._answer = answer
+        self._stored = stored
 
     def reply(self, value: R) -> None:
         """Make the sender's ``update`` return a copy of this value.
@@ -122,7 +124,9 @@ class UpdateRequest(Generic[V, R]):
         except InvalidValue:
             # Accept a reply that equals the stored one. During replay, a validator that reads the clock may refuse a
             # value that it once accepted.
-            json, meta, stored = encode(value, "the reply"), {}, self._stored()
+            json = encode(value, "the reply")
+            meta = {}
+            stored = self._stored()
             if stored is None or (stored.state, stored.value) != ("replied", to_raw(json)):
                 raise
         text = to_raw(json)
@@ -156,7 +160,8 @@ class Replies:
         self._open: dict[str, weakref.ref[object]] = {}
 
     def open(self, number: str, signal: wire.Signal, request: object) -> None:
-        self.updates[number], self._open[number] = signal, weakref.ref(request)
+        self.updates[number] = signal
+        self._open[number] = weakref.ref(request)
 
     def stored(self, number: str) -> UpdateReply | None:
         return self._stored.get(number)
@@ -197,7 +202,8 @@ class Replies:
 
     def for_entry(self) -> dict[str, UpdateReply]:
         """Return the oldest unstored replies that fit into one entry."""
-        batch, size_bytes = dict[str, UpdateReply](), 0
+        batch = dict[str, UpdateReply]()
+        size_bytes = 0
         for number, reply in self.unstored.items():
             size_bytes += size_of((number, reply))
             if batch and size_bytes > MAX_REPLY_BYTES:
@@ -215,7 +221,8 @@ class Replies:
         known = dict(self.earlier)
         for number, signal in self.updates.items():
             known[signal.identity()] = self._stored.get(number, UpdateReply("unanswered"))
-        kept, room_bytes = dict[str, UpdateReply](), wire.MAX_CARRIED_REPLY_BYTES
+        kept = dict[str, UpdateReply]()
+        room_bytes = wire.MAX_CARRIED_REPLY_BYTES
         for identity in identities:
             if (found := known.get(identity)) is not None:
                 room_bytes -= size_of(found)

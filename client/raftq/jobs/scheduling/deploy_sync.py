@@ -195,7 +195,8 @@ _NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
 
 def record_of(function: JobDefinition) -> FunctionRecord:
     """Return what the code declares about a function, without ``versions`` and ``stored``."""
-    config, kind = spec_of(function).config, "workflow" if spec_of(function).is_workflow else "job"
+    config = spec_of(function).config
+    kind = "workflow" if spec_of(function).is_workflow else "job"
     return FunctionRecord(
         kind=kind,
         keep_ms=config.keep_ms,
@@ -209,11 +210,9 @@ def record_of(function: JobDefinition) -> FunctionRecord:
 
 def digest_of(function: JobDefinition) -> str:
     """Return a digest of the record, the schedule and the limits that the code sets for a function."""
-    limits, schedule, record = (
-        spec_of(function).config.limits(),
-        schedule_in_code(function),
-        record_of(function),
-    )
+    limits = spec_of(function).config.limits()
+    schedule = schedule_in_code(function)
+    record = record_of(function)
     if not limits and schedule is None and record == FunctionRecord(external=record.external):
         return _EMPTY_DIGEST
     text = msgspec.json.encode((limits, schedule, record), order="sorted")
@@ -244,10 +243,14 @@ async def _plan_updates(
     now_ms = await client.time()
     by_id = {_record_id(function.name): function for function in written}
     docs = {doc.id: doc for doc in await client.docs(namespace, id=by_id, limit=len(by_id))}
-    current_functions, inserts, changes = {}, [], []
+    current_functions = {}
+    inserts = []
+    changes = []
     for id_, function in by_id.items():
-        digest, doc = digest_of(function), docs.get(id_)
-        record, is_stub = _decode_doc(doc), spec_of(function).config.is_external
+        digest = digest_of(function)
+        doc = docs.get(id_)
+        record = _decode_doc(doc)
+        is_stub = spec_of(function).config.is_external
         if is_stub and doc is not None and not record.external:
             continue
         rivals = record.versions if record.external == is_stub else None
@@ -256,7 +259,8 @@ async def _plan_updates(
         if versions.current == digest:
             in_code = _settings_in_code(function)
             stored = {name: value for name, value in in_code.items() if stored.get(name) == value}
-            current_functions[function], record = stored, record_of(function)
+            current_functions[function] = stored
+            record = record_of(function)
         record = replace(record, versions=versions, stored=stored)
         value = msgspec.to_builtins(record)
         if doc is None:

@@ -38,7 +38,8 @@ def schedule_in_code(function: JobDefinition) -> SetScheduleRequest | None:
 
 async def send(request: SetScheduleRequest, client: AsyncClient) -> ScheduleReply:
     """Set a schedule. A node writes nothing if it is unchanged."""
-    request.claimant, key = client.claimant, request.idempotency_key
+    request.claimant = client.claimant
+    key = request.idempotency_key
     return await calls_of(client).change("set_schedule", request, ScheduleReply, key)
 
 

@@ -218,7 +218,9 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
         pack = codec.pack_replayed if is_replayed else codec.pack
-        document, metas, validated = dict[str, Any](), self.positional_metas(args), list[str]()
+        document = dict[str, Any]()
+        metas = self.positional_metas(args)
+        validated = list[str]()
         for name, value in bound.items():
             document[name], meta = pack(value, self._types[name], name, encode_hook, decode_hook)
             if name in self._unresolved:

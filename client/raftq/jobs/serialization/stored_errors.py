@@ -60,7 +60,8 @@ class StoredResponse:
     """Stands in for the ``response`` of an HTTP client's exception. ``text`` has the first 1,000 bytes of the body."""
 
     def __init__(self, status_code: int, text: str) -> None:
-        self.status_code, self.text = status_code, text
+        self.status_code = status_code
+        self.text = text
 
     def json(self) -> Any:
         """Return the decoded body. Raise ValueError if it is not JSON, or was truncated."""
@@ -91,7 +92,8 @@ def store_error(error: BaseException) -> StoredError:
 def _status_and_body(response: object) -> tuple[int, str] | None:
     """Return the status and body of an httpx or requests response. Avoid ``text``, which can raise or block."""
     fields = getattr(response, "__dict__", {})
-    status, content = fields.get("status_code"), fields.get("_content")
+    status = fields.get("status_code")
+    content = fields.get("_content")
     if not (isinstance(status, int) and status in range(1_000)):
         return None
     body = content[:MAX_RESPONSE_BYTES] if isinstance(content, bytes) else b""

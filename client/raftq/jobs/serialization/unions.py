@@ -38,7 +38,8 @@ def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
 
 def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name: str) -> None:
     """Raise TypeError if ``value``, which was read from ``json``, has another member of a union than was stored."""
-    stored, rivals = meta.get("members"), set(meta.get("rivals", ()))
+    stored = meta.get("members")
+    rivals = set(meta.get("rivals", ()))
     if not (stored and (rivals or hint.rivals)) or (found := meta_of(value)["members"]) == stored:
         return
     read = Counter(found)

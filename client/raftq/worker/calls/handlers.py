@@ -258,7 +258,8 @@ class HandlerFunction:
             variables: the context variables with which the function runs.
             name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
-        passed, attempt = arguments[: self.arguments], attempt or AttemptThreads()
+        passed = arguments[: self.arguments]
+        attempt = attempt or AttemptThreads()
         if self.is_async:
             work = _catch_system_exit(attempt, self.function(*passed))
             return threads.loop.create_task(work, name=name or None, context=variables)

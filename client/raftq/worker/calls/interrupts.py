@@ -51,7 +51,8 @@ class InterruptibleCall:
                 if self._reason is not None:
                     _discard_pending(self._thread)
         except FunctionStopped as stopped:
-            traceback, self.was_caught = stopped.__traceback__, False
+            traceback = stopped.__traceback__
+            self.was_caught = False
         if self._reason is not None:
             _release_log_handlers()
         if result is _NO_RESULT:

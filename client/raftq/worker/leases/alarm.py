@@ -20,7 +20,8 @@ class Alarm(asyncio.Event):
         self.clear()
         if at < self.at:
             self.cancel()
-            self._timer, self.at = asyncio.ensure_future(self._clock.sleep_until(at)), at
+            self._timer = asyncio.ensure_future(self._clock.sleep_until(at))
+            self.at = at
             self._timer.add_done_callback(self._on_timer)
         await self.wait()
 

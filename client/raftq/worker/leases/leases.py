@@ -338,7 +338,8 @@ class LeaseRenewer:
 
         The caller must have pinned the leases or begun a request. Their versions change, and they may be lost.
         """
-        previous, own = self._last_upload, self._loop.create_future()
+        previous = self._last_upload
+        own = self._loop.create_future()
         self._last_upload = own
         usual_s = {lease: lease.granted_s for lease in leases}
         try:
@@ -446,7 +447,8 @@ class LeaseRenewer:
 
     async def _renew_forever(self) -> None:
         while True:
-            idle, now = self._idle_leases(), self._clock.monotonic()
+            idle = self._idle_leases()
+            now = self._clock.monotonic()
             renew_at = min([lease.due_at(RENEW_LATEST) for lease in idle], default=math.inf)
             if now < renew_at:
                 await self._renewal_alarm.sleep_until(renew_at)
@@ -508,7 +510,8 @@ class LeaseRenewer:
         while True:
             # Reset the flag first, so that a value that is set from now on wakes this loop.
             self._is_wakeup_scheduled = False
-            idle, now = self._idle_leases(), self._clock.monotonic()
+            idle = self._idle_leases()
+            now = self._clock.monotonic()
             next_write_at = min([write_at(lease) for lease in idle], default=math.inf)
             if now < next_write_at:
                 await self._write_alarm.sleep_until(next_write_at)
@@ -645,7 +648,8 @@ class LeaseRenewer:
 
     def _mark_lost(self, lease: Lease, reason: str) -> None:
         if lease.end_reason is None:
-            task, cause = lease.task, _LOSS_REASONS.get(reason, f"lost ({reason})")
+            task = lease.task
+            cause = _LOSS_REASONS.get(reason, f"lost ({reason})")
             is_late = lease.expires_at < self._clock.monotonic()
             advice = f". Its lease was not renewed in time. {GIL_ADVICE}" if is_late else ""
             text = "task %s of %s was %s: its handler has to stop%s"
@@ -675,7 +679,8 @@ class _Write(NamedTuple):
     status: object
 
     def mark_written(self) -> None:
-        self.lease.written, self.lease.written_status = self.contents, self.status
+        self.lease.written = self.contents
+        self.lease.written_status = self.status
 
 
 def write_at(lease: Lease) -> float:
@@ -719,7 +724,8 @@ class ValueWrites:
         changes = [write.change for write in self._writes]
         # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is capacity,
         # because these leases are not renewed meanwhile.
-        token, mode_token = WAITS_FOR_CAPACITY.set(False), UPLOAD_MODE.set(self._mode)
+        token = WAITS_FOR_CAPACITY.set(False)
+        mode_token = UPLOAD_MODE.set(self._mode)
         try:
             modified = await self._client.modify(changes=changes, idempotency_key=key)
         except DependencyError as error:
@@ -753,7 +759,8 @@ class ValueWrites:
 
 
 def _write_of(lease: Lease) -> _Write:
-    contents, status = lease.channel.contents_to_write(), lease.channel.latest_status
+    contents = lease.channel.contents_to_write()
+    status = lease.channel.latest_status
     value, job_header = UNCHANGED if contents is lease.written else contents
     # The task keeps its expired leases, because a handler that reports progress can still crash the process.
     kept = lease.task.expired_leases or None

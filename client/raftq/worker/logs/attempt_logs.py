@@ -58,7 +58,8 @@ def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
     data = "\n".join(lines).encode(errors="replace")
     if len(data) <= max_bytes and len(lines) < _MAX_LINES:
         return data
-    start, dropped = 0, count - len(lines)
+    start = 0
+    dropped = count - len(lines)
     for line in lines:
         if len(data) - start <= max_bytes - _NOTE_BYTES:
             break
@@ -81,7 +82,8 @@ class AttemptLog:
 
     def close(self) -> None:
         """Stop attributing log records to this attempt."""
-        self.job_id, self.lines = "", None
+        self.job_id = ""
+        self.lines = None
 
     @contextmanager
     def redirected(self, lines: Lines | None) -> Iterator[None]:

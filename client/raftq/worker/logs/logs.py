@@ -135,9 +135,11 @@ class TaskLog:
         error = completion.error
         is_retried = completion.kind == "retried"
         # By default, log the error text that is stored in the task.
-        why, exc_info = printable(change.err or change.cancel), None
+        why = printable(change.err or change.cancel)
+        exc_info = None
         if error is not None and frames_of(error):
-            why, exc_info = printable(headline(error)), _exc_info(error, is_retried=is_retried)
+            why = printable(headline(error))
+            exc_info = _exc_info(error, is_retried=is_retried)
         if is_retried:
             attempt = change.attempt or self.task.attempt + 1
             text = "%s failed, attempt %s; retrying in %s: %s"
@@ -145,9 +147,11 @@ class TaskLog:
             self(logging.WARNING, text, *values, exc_info=exc_info, attempt=attempt)
         else:
             attempt = change.attempt or self.task.attempt
-            text, where = "%s failed permanently and was moved to %s: %s", change.queue
+            text = "%s failed permanently and was moved to %s: %s"
+            where = change.queue
             if self.task.parent:  # name no queue, because the cluster decides where a child goes
-                text, where = "%s, a child of %s, failed permanently: %s", self.task.parent
+                text = "%s, a child of %s, failed permanently: %s"
+                where = self.task.parent
             self(logging.ERROR, text, name, where, why, exc_info=exc_info, attempt=attempt)
 
 
@@ -183,10 +187,12 @@ class DoneLog:
     def _add_line(self, log: TaskLog, began_s: float) -> None:
         now_s = self._clock.monotonic()
         if now_s >= self._since_s + 1:
-            self._since_s, self._lines = now_s, 0
+            self._since_s = now_s
+            self._lines = 0
         self._lines += 1
         if self._lines <= LINES_PER_S or _log.isEnabledFor(logging.DEBUG):
-            task, took_s = log.task, now_s - began_s
+            task = log.task
+            took_s = now_s - began_s
             text = "task %s of %s done in %.3f s"
             log(logging.INFO, text, task.id, _origin(task), took_s, seconds=round(took_s, 6))
         else:

@@ -194,7 +194,8 @@ class Committer:
     ) -> None:
         """Send a large request once, with the versions that its tasks have after their leases were extended."""
         assert self._leases is not None
-        modification, began_s = _merge(commits), self._clock.monotonic()
+        modification = _merge(commits)
+        began_s = self._clock.monotonic()
         named = {(part.id, part.version) for part in (*modification.changes, *modification.deletes)}
         was_cancelled = {
             lease: lease.is_cancelled

@@ -144,8 +144,9 @@ def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool
     if isinstance(snooze, ResultsRefused):
         change = replace(change, err=snooze.err)
     if isinstance(snooze, IncompatibleCode):
+        err = truncate(str(snooze))
         # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
-        err, is_unstarted = truncate(str(snooze)), task.claims == 1
+        is_unstarted = task.claims == 1
         change = replace(
             change,
             job_header=snooze.job_header,

@@ -92,7 +92,8 @@ class RetryPolicy:
 
     def give_up(self, task: Task, error: BaseException) -> Completion:
         """Dead-letter a task at once, because a retry would repeat the work and fail in the same way."""
-        queue, err = self._dead_letter_queue_for(task), format_error(error)
+        queue = self._dead_letter_queue_for(task)
+        err = format_error(error)
         return self.move(task, queue, err, attempt=next_attempt(task), error=error)
 
     def give_up_unchanged(self, task: Task, error: BaseException) -> Completion:
