@@ -39,7 +39,7 @@ class OpenBatch:
     def add(self, job: Job[Any], insert: Insert) -> bool:
         """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
 
-        The caller has to if no open batch is for the job's cluster, or if it is a task or thread that has outlived the
+        The result is False if no open batch is for the job's cluster, or if the calling task or thread has outlived the
         ``with`` block.
         """
         if not self._is_for(job.function.app):

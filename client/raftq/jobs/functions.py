@@ -257,8 +257,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names
         it. The same key replaces the schedule, but keeps its pause and a run that is due. The next run moves only if
         the times have changed, so the call is safe to repeat. It takes effect at once, even in a job or in
-        ``app.batch()``. New arguments cancel a last run that only waits, at the next time. A schedule without further
-        runs is deleted.
+        ``app.batch()``. If the arguments have changed, a previous run that is still waiting is cancelled at the next
+        scheduled time. A schedule without further runs is deleted.
 
         Runs get the options ``group``, ``priority``, ``keep``, ``expires`` and ``history``, but not the key.
         To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.

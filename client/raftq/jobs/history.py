@@ -37,7 +37,7 @@ def result_for_history(result: object) -> dict[str, object]:
 async def write_retention(
     client: AsyncClient, rows: Iterable[Settings], queue: str, history_ms: int
 ) -> bool:
-    """Set the queue's retention if a setting in ``rows`` contradicts ``history=``, which it would otherwise override.
+    """Store ``history=`` as a queue setting if ``rows`` has another value, because queue settings take precedence.
 
     That needs the permission ``admin``. After a refusal, log it and return False: jobs must run without a history too.
     """

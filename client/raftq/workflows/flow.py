@@ -249,6 +249,7 @@ class BaseFlow:
 
         It also returns True if the journal matches only the new path, because an earlier release made the change
         without calling ``patched``.
+
         Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the
         workflow.
         """
@@ -584,6 +585,7 @@ class AsyncFlow(BaseFlow):
 
         A :class:`~raftq.Signal` gives both the name and the type. If it has a ``reply``, you get an
         :class:`~raftq.UpdateRequest`.
+
         A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the
         workflow. If it was sent with a typed ``Signal`` and is no update, it first waits up to a day for a worker with
         compatible code, unless this call times out, is cancelled or gets another signal.

@@ -224,8 +224,7 @@ class Journal:
         """Store an entry, delete the inbox messages that it takes, and insert its children, atomically.
 
         Raises:
-            RaftqError: the node has refused the request. If the store is full, an entry with children fails at once,
-                and any other entry is retried first.
+            RaftqError: the node has refused the request. Only an entry without children waits for a full store.
         """
         text = Raw(msgspec.json.encode(draft.entry))
         parts = self._parts(draft, text)

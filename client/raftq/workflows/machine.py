@@ -1133,7 +1133,7 @@ class WorkflowMachine:
                 # does not count as running.
                 command.at = max(command.at, self.loop.now_ms + 1)
         # Turn a failure into a cancellation only if the workflow was already dead-lettered, or has run all its undos.
-        # Otherwise this could hide a failed undo, which only a requeue retries.
+        # Otherwise this could hide a failed undo, which is retried only from the dead-letter queue.
         if self._has_failed() and (self._was_dead_lettered or (self.is_over() and not self.undos)):
             self.outcome = Outcome("cancelled")
         self._request_cancel()

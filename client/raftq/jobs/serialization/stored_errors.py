@@ -37,7 +37,7 @@ _CONTROL_FLOW: Final = (
 
 
 def name_of(function: Any) -> str:
-    """Return ``module.qualname`` for a function or class. The module distinguishes functions with the same name."""
+    """Return the qualified name of a function or class, with its module, because names can repeat across modules."""
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"
 
