@@ -51,12 +51,13 @@ class TaskPage(NamedTuple):
     """
 
     query: Tasks  # without ids; its queue may be "" if the tasks that wait for a task are listed
-    # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor of another backend restarts the listing.
+    # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor from another backend restarts the listing.
     cursor: str
     after: str = ""  # not a position: if set, list the tasks that wait for the task with this id
-    # The listing may miss a task that only begins to match meanwhile.
+    # The listing may miss a task that starts to match the filter while the pages are being read.
     filter: TaskFilter = NO_FILTER
-    # Without a queue: the patterns of the queues whose tasks are listed. Other tasks do not affect where a page ends.
+    # If the query names no queue, only tasks in queues that match these patterns are listed. Other tasks do not affect
+    # where a page ends.
     readable: tuple[str, ...] = ("*",)
 
 
@@ -81,7 +82,8 @@ class ReadResult:
 # --- status -----------------------------------------------------------------------------------
 
 
-# This much overhead counts as part of the process, so that a small limit does not go to the first few queues.
+# This much bookkeeping overhead does not count against the memory limit, so that the first few queues do not use up a
+# small limit.
 UNCOUNTED_BYTES: Final = 64 << 10
 
 
@@ -99,7 +101,7 @@ class Load(NamedTuple):
     """How full the state is. Reading it costs almost nothing."""
 
     tasks: int
-    value_bytes: int  # of values and error texts
+    value_bytes: int  # total size of values and error texts
     keys: int  # idempotency records held
     key_bytes: int
     # This node's disk space for new tasks, updated once a second. Unlimited for a backend without a local disk.
@@ -107,7 +109,8 @@ class Load(NamedTuple):
     stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
     value_file_bytes: int = 0  # the files that hold that part, including their unused space
     key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})  # without the operators' tokens
-    # What new tasks may still take above ``min_disk_free_bytes``, on the disks that a write needs. May be negative.
+    # The disk space above ``min_disk_free_bytes`` that is left for new tasks, on the fullest of the replicas that a
+    # commit needs. May be negative.
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
     overhead_bytes: int = 0  # see ``core.tables.overhead``
@@ -116,7 +119,7 @@ class Load(NamedTuple):
 
     @property
     def logical_bytes(self) -> int:
-        """The size that the state machine compares with ceilings; see ``core.handlers.growth``."""
+        """The size of the store, as the state machine compares it with storage limits; see ``core.handlers.growth``."""
         return self.value_bytes + self.tasks * TASK_BYTES
 
     @property
@@ -152,7 +155,7 @@ class MemberStatus(NamedTuple):
     version: str
     # "ok"; "off": the clock is too far off for the member to lead; "split": no majority agrees on the time.
     clock: str = "unknown"
-    clock_offset_ms: int | None = None  # from the median of the voters' clocks
+    clock_offset_ms: int | None = None  # offset from the median of the voters' clocks
     # The log index up to which the member's applied hash equals this node's; 0 if unknown. For this node itself: the
     # index up to which it matches another member.
     verified: int = 0
@@ -163,7 +166,7 @@ class MemberStatus(NamedTuple):
     # Time since ``is_full`` or ``disk_stalled`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
     is_voter: bool = True  # False for a learner, also while its role is "lost"
-    # The member's own view, from which ``diagnostics.node_problems`` derives the cluster's.
+    # The following fields are the member's own view. ``diagnostics.node_problems`` combines the views of all members.
     leader: str = ""  # the leader that it knows, if any
     unreachable: Sequence[str] = ()  # the members from which it gets no reports
     warnings: Sequence[str] = ()  # human-readable problems of that node
@@ -171,7 +174,8 @@ class MemberStatus(NamedTuple):
     # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
-    # The disk space that its tasks take or reserve, and what new tasks may still take; None if unknown or unlimited.
+    # The disk space that the member's tasks use or reserve, and the space left for new tasks. None if unknown or
+    # unlimited.
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
     has_lost_commits: bool = False  # it has stopped, because the leader lacks committed entries
@@ -180,9 +184,9 @@ class MemberStatus(NamedTuple):
 
 
 class Capacity(NamedTuple):
-    """How close the cluster is to refusing new tasks, as this node's admission sees it."""
+    """How close the cluster is to refusing new tasks, as this node's admission control sees it."""
 
-    # Why they are refused: "memory", "keys", "database" or "disk"; "" if they are not.
+    # The exhausted resource that blocks new tasks: "memory", "keys", "database" or "disk"; "" if tasks are accepted.
     lacks: str = ""
     memory_bytes: int = 0
     max_memory: NodeLimit = NO_LIMIT  # the lowest limit of all replicas
@@ -190,7 +194,8 @@ class Capacity(NamedTuple):
     max_key_bytes: int = sys.maxsize
     database_bytes: int = 0
     max_database_bytes: int = sys.maxsize
-    disk_node: str = ""  # the member with the least room among those that a write needs
+    # The member with the least free disk space among the replicas that a commit needs.
+    disk_node: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,9 +220,8 @@ class Status:
     outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
     # False after a restart, while the state may be older than one that this node has served. Stale reads then fail.
     is_restored: bool = True
-    damaged_tasks: tuple[
-        str, ...
-    ] = ()  # ids of the tasks whose values or logs this node cannot read
+    # The ids of the tasks whose values or logs this node cannot read.
+    damaged_tasks: tuple[str, ...] = ()
     repaired_values: int = 0  # damaged values that this node has replaced since it started
     # Over half of a port's connections are in use; set by ``Service.cluster``.
     is_crowded: bool = False
@@ -257,7 +261,7 @@ class InsertValidator(Protocol):
         ...
 
     def fit_quotas(self, inserts: Sequence[Insert]) -> list[bool]:
-        """Return for each insert whether it fits into the storage quota of its prefix, after those before it."""
+        """Return, for each insert, whether it fits its prefix's storage quota, counting the earlier inserts too."""
         ...
 
     def free_bytes(self, load: Load) -> int:
@@ -420,7 +424,10 @@ class EventListener(Protocol):
         ...
 
     async def flush_history(self) -> None:
-        """Called before a Raft snapshot takes effect, whose entries no restart replays. Must return within seconds."""
+        """Write out the buffered job history. Must return within seconds.
+
+        Called before a Raft snapshot takes effect, because a restart does not replay the entries that it covers.
+        """
         ...
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
@@ -429,7 +436,10 @@ class EventListener(Protocol):
 
 
 class LongPoll(Claim):
-    """A claim that will wait if it finds no task. A modification may overtake it then, and so supply that task."""
+    """A claim that waits if it finds no task.
+
+    The backend may apply a later ``Modify`` first, so that the claim can get a task from that ``Modify``.
+    """
 
     __slots__ = ()
 
@@ -455,7 +465,8 @@ class Backend(Protocol):
         Does not block. ``sink`` may be called before this method returns. Operations of earlier calls are applied
         before those of later calls, except for a ``LongPoll``. An outcome is reported only when it is durable. A claim
         that finds no task may complete without a log entry. If claimed values must be read from disk, ``sink`` may be
-        called after the sinks of later calls. Of the rows in outcomes, only those of claims are sure to have their values.
+        called after the sinks of later calls. Only the task rows in the outcomes of claims are guaranteed to include
+        their values.
         """
         ...
 
@@ -491,13 +502,16 @@ class Backend(Protocol):
     def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         """Return the rows with their values in memory, and None for each row whose value is damaged.
 
-        Outcomes, query results and exports need no such call. It is for rows that an event listener gets, which must
-        call this before it returns, because the values of deleted tasks do not stay on disk.
+        This method is for the rows that an event listener gets. The listener must call it before returning, because the
+        values of deleted tasks do not stay on disk. Outcomes, query results and exports do not need it.
         """
         ...
 
     def prefixes(self) -> tuple[PrefixRow, ...]:
-        """Return the prefixes that move or have moved, from this node's state. Only a change makes it a new object."""
+        """Return the prefixes that are moving or have moved between shards, according to this node's state.
+
+        The result is the same object until the prefixes change.
+        """
         ...
 
     def find_task(self, id_: str) -> tuple[str, str] | None:
@@ -587,8 +601,8 @@ class Backend(Protocol):
         With ``prefix``, yield the records of that fenced prefix instead; see ``core.snapshots.prefix_copy``.
 
         Raises:
-            BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from the
-                others.
+            BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from
+                the others.
         """
         ...
 

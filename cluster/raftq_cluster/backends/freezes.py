@@ -34,7 +34,8 @@ class FreezeDetector:
 
     def pop_freeze(self) -> bool:
         """Return whether the process was frozen since the last call."""
-        self._check()  # after a freeze, the event loop reads its sockets before it runs its timers
+        # Check here too: after a freeze, the event loop serves its sockets before it runs the timer.
+        self._check()
         was_frozen, self._was_frozen = self._was_frozen, False
         return was_frozen
 

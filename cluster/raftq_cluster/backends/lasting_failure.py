@@ -1,6 +1,7 @@
 """Report work that keeps failing. Each background loop that retries has a ``LastingFailure``.
 
-The node publishes their warnings, so ``raftq check``, the dashboard and the alerts show what otherwise only its log would.
+The node publishes the warnings of these objects. So the failures appear in ``raftq check``, the dashboard and the
+alerts, and not only in the node's log.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 LASTING_S: Final = 5.0  # longer than a failover, which is reported as an outage
-# Work that is not tried again for this long is no longer needed. No loop pauses as long.
+# A failure is forgotten if the work is not retried for this long. Every retry loop has a shorter interval.
 FORGET_S: Final = 90.0
 
 _log: Final = logging.getLogger(__name__)
@@ -22,7 +23,8 @@ def _loop_time() -> float:
 class LastingFailure:
     """Logs the failures of one kind of work, and warns of them once they have lasted for ``LASTING_S``.
 
-    ``what`` begins the message, as in "the log cannot be compacted". Every token can read it, so it names no queue.
+    ``what`` begins the message, as in "the log cannot be compacted". It must not name a queue, because clients can read
+    the message whatever their permissions.
     """
 
     def __init__(self, what: str, monotonic: Callable[[], float] = _loop_time) -> None:
@@ -40,7 +42,7 @@ class LastingFailure:
 
     @property
     def warning(self) -> str:
-        """The message if the failure lasts, and otherwise ""."""
+        """The error message if attempts have been failing for ``LASTING_S``, otherwise ""."""
         return self.message if self._last_s - self._first_s >= LASTING_S else ""
 
     def note(self, reason: object, level: int = logging.WARNING) -> None:
@@ -62,5 +64,5 @@ class LastingFailure:
 
 
 def warnings_of(*failures: LastingFailure) -> tuple[str, ...]:
-    """Return the warnings of those failures that last."""
+    """Return the warnings of the failures that have lasted for ``LASTING_S``."""
     return tuple([failure.warning for failure in failures if failure.warning])

@@ -113,7 +113,7 @@ class LogBackend(ABC):
             asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
-        """Remove and return the waiting claims that can get the tasks that ``operations`` make ready, with their sink.
+        """Remove the waiting claims that can take a task made ready by ``operations``. Return the claims and a sink.
 
         The caller must put the claims after these operations in the log entry.
         """

@@ -64,8 +64,8 @@ class Recovery:
     """The decisions that get a replay past the poison entry ``index`` and all later ones.
 
     Load the snapshot and call :meth:`replay` until it returns True. ``builds_rows`` says whether a starting node builds
-    the task rows of outcomes. The replay does the same, so that it raises where a restart raises. ``listener``
-    gets the marks for the job history, and is restarted for each replay.
+    the task rows of outcomes. The replay does the same, so that it raises where a restart raises. ``listener`` gets the
+    events for the job history, and is restarted for each replay.
     """
 
     def __init__(
@@ -102,7 +102,8 @@ class Recovery:
 
     def _time_of(self, entry: PoisonEntry) -> int:
         is_frozen = self.frozen_from is not None and entry.log_index >= self.frozen_from
-        return 0 if is_frozen else entry.now_ms  # the log time never goes back
+        # 0 leaves the log time unchanged, because it never goes back.
+        return 0 if is_frozen else entry.now_ms
 
     def _apply_whole(self, machine: Machine, entry: PoisonEntry) -> bool:
         index, _, seed, segments = entry
@@ -168,7 +169,10 @@ class Recovery:
 
 
 def _single_operations(entry: PoisonEntry) -> Iterator[Operation]:
-    """Yield the operations of an entry. Tasks from SQL transactions get one each, because they are all acknowledged."""
+    """Yield the operations of an entry, with a separate operation for each task that was inserted by SQL.
+
+    These inserts are already acknowledged, so skipping one bad task must not drop the others.
+    """
     for segment in entry.segments:
         for operation in segment:
             if isinstance(operation, op.InsertCommitted):
@@ -180,7 +184,10 @@ def _single_operations(entry: PoisonEntry) -> Iterator[Operation]:
 def _apply_and_settle(
     machine: Machine, now_ms: int, operations: Sequence[Operation]
 ) -> list[HistoryEvent]:
-    """Apply operations, then empty entries until no deferred work is left, at the machine's index. Return the marks."""
+    """Apply operations, then empty entries until no deferred work is left. Return the events for the job history.
+
+    The machine's log index stays the same.
+    """
     index, marks = machine.index, list[HistoryEvent]()
     for count in range(_MAX_EMPTY_ENTRIES):
         machine.index = index - 1  # ``apply`` demands a higher index

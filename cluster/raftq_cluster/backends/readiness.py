@@ -5,10 +5,11 @@ list of causes: it is late if the node is cut off in either direction, follows a
 behind, cannot write to its disk, or has lost its database. etcd's ``/readyz`` has the same check.
 
 While a node cannot serve, it has an *outage*. It then fails new and waiting requests, so that their clients try another
-node. The outage ends with a probe that is on time. A late one proves only that the node has reached a state of the past.
+node. The outage ends when a probe completes in time. A late probe does not end it, because the node may still be far
+behind.
 
-Time is counted in ticks of a timer. So a process that was paused or is short of CPU does not send its clients away
-before it has read the replies that wait in its sockets.
+Time is counted in ticks of a timer, not read from a clock. So a process that was paused or is short of CPU does not
+declare an outage before it has read the replies that wait in its sockets.
 """
 
 import asyncio
@@ -45,7 +46,8 @@ class Readiness:
         self._explain = explain
         self._on_change = on_change
         self._obstacle = obstacle
-        self._waited_s: float | None = None  # for the current probe; None if there is none
+        # How long the current probe has run; None if none is running.
+        self._waited_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, *, is_ready: bool) -> None:

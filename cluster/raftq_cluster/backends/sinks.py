@@ -28,7 +28,7 @@ class WatchedSink:
 
 
 def wrapping(sink: Sink, wrapper: Sink) -> Sink:
-    """Return ``wrapper``, which passes outcomes on to ``sink``, so that both are abandoned together."""
+    """Return ``wrapper``, a sink that forwards to ``sink``, marked as abandoned whenever ``sink`` is abandoned."""
     return WatchedSink(wrapper, sink.is_abandoned) if isinstance(sink, WatchedSink) else wrapper
 
 

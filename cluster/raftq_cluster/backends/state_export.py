@@ -44,9 +44,10 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
             missing. ``change_refused``: the prefix cannot be separated from the others.
     """
     refuse_while_importing(machine)
-    # The state machine spreads these two kinds of work over several log entries. An export has no records for the rest.
-    is_unblocking_dependents = bool(machine.links.ended)  # of tasks that have ended
-    is_applying_settings = bool(machine.pending_patterns)  # to the queues that still have old ones
+    # The state machine spreads these two kinds of work over several log entries. Refuse the export meanwhile, because
+    # it has no records for the unfinished part.
+    is_unblocking_dependents = bool(machine.links.ended)  # the dependents of ended tasks
+    is_applying_settings = bool(machine.pending_patterns)  # some queues still have old settings
     if is_unblocking_dependents or is_applying_settings:
         raise BackendError("unavailable", _BULK_CHANGE)
     if prefix:

@@ -1,7 +1,7 @@
 """Select tasks by their group, error, key, time and text, where they are stored. Pure.
 
-A text is searched in the stored JSON, because decoding a million values would take ten times as long. JSON can spell a
-text in several ways, so the search tries those of the common encoders.
+Text is searched in the raw stored JSON, because decoding a million values would take ten times as long. JSON can encode
+the same text in several ways, so the search tries the encodings that common libraries produce.
 """
 
 import json
@@ -16,18 +16,23 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 
-# A listing leaves longer values, and those on disk, to its caller, which can search them in a thread.
+# A listing does not search values that are longer than this or are on disk. Its caller searches them in a thread.
 MAX_SEARCHED_BYTES: Final = 64 << 10
-TASK_COST: Final = 1_000  # of examining a task. The unit is a searched byte, or about a nanosecond
+# The cost of examining one task. The unit is the cost of searching one byte, about a nanosecond.
+TASK_COST: Final = 1_000
 _MASK_COST: Final = 20_000
 _CHUNK_BYTES: Final = 1 << 20  # a thread releases the GIL between two chunks
 _RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
-    lambda text: json.dumps(text, ensure_ascii=False)[1:-1],  # within a string
-    lambda text: re.sub(r"(\w)=", r'\1":', re.sub(r", (?=\w+=)", ',"', text)),  # as in lists
-    lambda text: text.replace('": ', '":').replace(", ", ","),  # as printed, but stored compactly
-    lambda text: "".join([it if it.isascii() else json.dumps(it)[1:-1] for it in text]),  # Python
-    lambda text: text.replace("/", "\\/"),  # PHP
-    lambda text: text.translate({ord(it): f"\\u{ord(it):04x}" for it in "<>&"}),  # Go
+    lambda text: json.dumps(text, ensure_ascii=False)[1:-1],  # escaped inside a JSON string
+    # Shown as ``a=1, b=2`` in task lists, but stored as a JSON object.
+    lambda text: re.sub(r"(\w)=", r'\1":', re.sub(r", (?=\w+=)", ',"', text)),
+    # Printed with spaces, but stored as compact JSON.
+    lambda text: text.replace('": ', '":').replace(", ", ","),
+    # Python escapes non-ASCII characters.
+    lambda text: "".join([it if it.isascii() else json.dumps(it)[1:-1] for it in text]),
+    lambda text: text.replace("/", "\\/"),  # PHP escapes slashes
+    # Go escapes HTML characters.
+    lambda text: text.translate({ord(it): f"\\u{ord(it):04x}" for it in "<>&"}),
 )
 
 
@@ -65,7 +70,7 @@ class TaskFilter(NamedTuple):
         return _has_text(self.text, row.id, key_of(row.optional), row.data)
 
     def costs(self) -> tuple[int, int, int]:
-        """Return what :meth:`may_select` costs for a task, for each byte of its value, and for each of its error."""
+        """Return the cost of :meth:`may_select`: per task, per byte of its value, and per byte of its error text."""
         per_task = TASK_COST + (_MASK_COST if self.error else 0)
         return per_task, 2 * len(_spellings(self.text)) if self.text else 0, 1 if self.err else 0
 

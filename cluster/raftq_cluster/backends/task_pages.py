@@ -2,10 +2,12 @@
 
 Pages follow the order of insertion, but the state machine keeps no list in that order. So for the first page of a long
 queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later
-pages use the cached list, so their cost does not depend on the queue's length. A task that stays in the queue is on
-exactly one page, even if it is changed meanwhile. The exception is a task that a change makes wait for another: it and
-its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again. So do
-the tasks of a prefix that moves to another shard, where the listing starts again.
+pages use the cached list, so their cost does not depend on the queue's length.
+
+A task that stays in the queue is on exactly one page, even if it is changed meanwhile. There are two exceptions. If a
+change makes a task wait for another task, the changed task and its dependents get new insertion numbers (``Task.seq``),
+as if they were deleted and inserted again. And if a prefix moves to another shard, its tasks get new numbers there, and
+the listing starts again.
 
 A filter is applied while the list is built, so a search sorts and copies only the tasks that match. A request does a
 limited part of that work, so that it does not time out. Until the list is complete, its pages are empty.
@@ -31,7 +33,8 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
 TASKS_PER_STEP: Final = 10_000  # tasks examined per event loop iteration: a few ms of work
-SEARCH_STEPS: Final = 20  # of one request with a filter
+# The most event loop iterations that one request with a filter spends searching.
+SEARCH_STEPS: Final = 20
 MAX_CACHED_LISTINGS: Final = 8  # how many listings are cached at a time
 CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
 _BATCH_TASKS: Final = 500
@@ -52,7 +55,7 @@ class _Cursor(NamedTuple):
 
     last_seq: int = 0  # insertion number of the last task that earlier pages have examined
     start_index: int = 0  # the log index at which the listing began
-    moves: int = 0  # how many moves of the prefix had ended then
+    moves: int = 0  # how often the prefix had moved between shards when the listing began
 
     @classmethod
     def parse(cls, text: str) -> "_Cursor":
@@ -83,7 +86,7 @@ class _CachedListing(NamedTuple):
     machine: Machine
     as_of: int  # the log index
     runs: Sequence[_Run]
-    steps: Iterator[None]  # those that remain until ``runs`` is complete
+    steps: Iterator[None]  # the remaining steps that fill ``runs``
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
         """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
@@ -109,7 +112,7 @@ class TaskPages:
             value = await self._page(machine, request, moves)
         else:
             value = await _run_in_steps(machine.query_in_steps(request, now_ms))
-        # Checked last, because entries are applied during a long query.
+        # Check for a move after the query, because the prefix can move while a long query runs.
         if machine.prefixes.is_away(name):
             raise BackendError(*moving(name)[:2])
         return value
@@ -121,20 +124,23 @@ class TaskPages:
         listing = _Listing(request.query.queue, request.after, request.filter, request.readable)
         cached, is_bounded = self._cache.get(listing), request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
-            # Searches that keep evicting each other would never end if each began again with a few steps.
+            # If a search has lost its cached listing, rebuild it without a step limit. Otherwise concurrent searches
+            # could keep evicting each other, and never finish.
             is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
             cached = _CachedListing(machine, machine.index, runs, _build(machine, listing, runs))
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
         for step, _ in enumerate(cached.steps, 1):
-            if step == 1:  # a listing without steps is quickly built again
+            # Cache only listings that take several steps; shorter ones are cheap to rebuild.
+            if step == 1:
                 self._add_to_cache(listing, cached)
             if step == SEARCH_STEPS and is_bounded:
                 return TaskRows([], next=str(cursor))
             await asyncio.sleep(0)
         page = _next_page(request, cached, cursor)
-        if not page.next:  # the caller may have deleted all these tasks
+        # Evict the listing after its last page, so that it does not keep deleted tasks in memory.
+        if not page.next:
             self._evict(listing)
         return page
 
@@ -154,7 +160,7 @@ class TaskPages:
 
 
 def _free_in_steps(runs: list[_Run]) -> None:
-    """Drop one run in each iteration of the event loop, because it can have the last references to its tasks."""
+    """Free one run per event loop iteration, because freeing all deleted tasks at once could block the loop."""
     if runs:
         runs.pop()
         asyncio.get_running_loop().call_soon(_free_in_steps, runs)
@@ -184,7 +190,7 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
     """Add the tasks that wait for ``listing.after``, or else those of its queue, to ``runs``. Yield between steps."""
     name, awaited_id, wanted, readable = listing
     if awaited_id:
-        # The filter never sees the tasks of other queues, or the length of a page would reveal whether they match.
+        # Exclude the tasks of other queues before filtering, or the length of a page would reveal whether they match.
         followers = machine.links.dependents.get(awaited_id, {}).values()
         queues = {task.queue.name for task in followers}
         queues = {name} if name else {it for it in queues if _is_readable(it, readable)}
@@ -196,8 +202,8 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
     if queue.groups is None:
         yield from _select(chain(queue.ready.marked_view(), queue.waiting.view()), wanted, runs)
         return
-    # Views of all groups at once would copy most tasks. So each group is read when its turn comes. A task that has left
-    # it by then is among those that were added to the waiting ones.
+    # Read the groups one at a time, because views of all groups at once would copy most tasks. A task that leaves its
+    # group before that group is read moves to ``waiting``, which records it in ``added``.
     waiting, groups, added = queue.waiting, queue.groups, list[Task]()
     waiting.watchers += (added,)
     try:
@@ -265,7 +271,7 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
 
 
 def _tasks_after(runs: Sequence[_Run], last_seq: int) -> list[tuple[int, Task]]:
-    """Return some of the next tasks in order, each once and with its insertion number; none only at the end.
+    """Return the next batch of ``(insertion number, task)``, sorted and without duplicates. Empty only at the end.
 
     Sorting slices of the runs is cheaper than a heap, which Python would update for each task.
     """
@@ -273,7 +279,7 @@ def _tasks_after(runs: Sequence[_Run], last_seq: int) -> list[tuple[int, Task]]:
     rests = [(run, start) for run, start in rests if start < len(run.seqs)]
     if not rests:
         return []
-    share = max(1, min(_BATCH_TASKS, TASKS_PER_STEP // len(rests)))  # of one run
+    share = max(1, min(_BATCH_TASKS, TASKS_PER_STEP // len(rests)))  # tasks to take per run
     end_seq = min([run.seqs[min(start + share, len(run.seqs)) - 1] for run, start in rests])
     found: dict[int, Task] = {}
     for run, start in rests:

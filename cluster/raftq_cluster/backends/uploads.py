@@ -1,12 +1,12 @@
-"""Submit large operations in parts; ``core/handlers/uploads`` describes these.
+"""Submit large operations in parts. ``core/handlers/uploads`` describes the parts.
 
 A node has one upload in progress, with one part in flight. So the entries of other clients pass between the parts, and
 no entry is large. Operations of later calls of ``submit`` can overtake a large one, and a caller that needs their
 order must wait for its outcome.
 
-Until its last entry is submitted, an operation is certainly not applied. So a part that fails, or whose outcome is
-unknown, makes it ``unavailable``. So does a caller that no longer waits (``WatchedSink``), because its retry would
-wait behind an upload whose outcome nobody learns.
+Until its last entry is submitted, an operation is certainly not applied. So if a part fails or has an unknown outcome,
+the operation fails with ``unavailable``. An upload is also dropped if its caller has gone (``WatchedSink``). Otherwise
+the caller's retry would wait behind an upload whose outcome nobody reads.
 """
 
 import secrets
@@ -31,7 +31,8 @@ from raftq_cluster.core.positions import (
 )
 
 PART_BYTES: Final = 512 * 2**10
-# Of the operations that wait for their turn. Requests are bounded before they get here, but not those of other shards.
+# The size limit of all queued uploads together. Client requests are limited before they get here, but requests
+# forwarded by other shards are not.
 MAX_WAITING_BYTES: Final = 256 * 2**20
 
 _ID_BYTES: Final = 12
@@ -91,7 +92,7 @@ class _Upload:
 
 
 class Uploader:
-    """Passes operations on to ``submit``, those above ``LARGE_BYTES`` in parts."""
+    """Passes operations on to ``submit``, and splits those above ``LARGE_BYTES`` into parts."""
 
     def __init__(self, submit: Submit) -> None:
         self._submit = submit
@@ -116,7 +117,7 @@ class Uploader:
         index: int,
         outcomes: Sequence[Outcome],
     ) -> None:
-        """Note the outcomes so far. Then submit the next large operation, or the small ones up to it."""
+        """Collect ``outcomes``. Then submit the small operations at the front of ``left``, or else one large one."""
         done += outcomes
         proceed = partial(self._submit_in_turn, left, done, sink)
         small: list[op.Operation] = []
@@ -141,7 +142,7 @@ class Uploader:
         self._start_waiting()
 
     def _start_waiting(self) -> None:
-        """Start the next upload. A loop, not a recursion, because a backend can call a sink at once."""
+        """Start the next upload. Loops instead of recursing, because a backend can call a sink synchronously."""
         if self._is_starting:
             return
         self._is_starting = True

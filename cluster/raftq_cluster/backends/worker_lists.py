@@ -7,7 +7,7 @@ from msgspec import MsgspecError, msgpack
 
 from raftq_cluster.backends.api import WorkerStatus
 
-# The sets of queues, and the fields of each ``WorkerStatus`` with the position of its set.
+# The format: the distinct sets of queues, and one row per ``WorkerStatus`` that refers to its set by position.
 _decode: Final = msgpack.Decoder(
     tuple[list[tuple[str, ...]], list[tuple[str, int, int, int, int]]]
 ).decode
@@ -24,7 +24,7 @@ def encode_workers(workers: Iterable[WorkerStatus]) -> bytes:
 
 
 def decode_workers(data: bytes) -> tuple[WorkerStatus, ...]:
-    """Return the workers in their order; none if a later version has sent another shape."""
+    """Return the workers in their order. The result is empty if a later version has sent another format."""
     try:
         sets, rows = _decode(data)
         return tuple(

@@ -16,7 +16,7 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_RESPONSE: Final = "the database does not respond"
 MAX_OPERATIONS: Final = 1_000  # soft limit per entry: about 10 ms of work
-MAX_BYTES: Final = 2**20  # a soft limit too
+MAX_BYTES: Final = 2**20  # soft limit on the size of an entry
 
 
 class Proposal(NamedTuple):

@@ -16,16 +16,17 @@ from raftq_cluster.config.settings import without_password
 
 # Timeout of a statement. A slower one has lost its connection, or its commit waits for a standby that is down.
 STATEMENT_S: Final = 7.0
-# The server ends a statement after this part of the node's timeout. A server process that waits does not notice a closed
-# socket, so each retry would otherwise leave one behind. This never cancels a commit that waits for a standby.
+# The server's statement timeout, as a fraction of the node's. A blocked server process does not notice a closed socket,
+# so without this timeout each retry would leave a process behind. It never cancels a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
-# For the other addresses after one has passed, because they may have a newer epoch.
+# How long to wait for the remaining addresses once one has passed the checks. They may have a newer epoch.
 WAIT_S: Final = 5.0
-RETRY_S: Final = 0.5  # between attempts at an address that refuses, while another is silent
+# Retry interval for an address that has failed, while another has not answered yet.
+RETRY_S: Final = 0.5
 SCHEMA: Final = "raftq"
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
 SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
-# These apply unless the user sets them. With the last four, the kernel closes a connection to a dead machine after 5 s.
+# Default connection options. With the last four, the kernel closes a connection to a dead machine after 5 s.
 _DEFAULTS: Final = {
     "connect_timeout": 5,
     "keepalives_idle": 2,
@@ -37,8 +38,9 @@ _DEFAULTS: Final = {
 # The exceptions that mean a failure of the database, the connection or a statement. OSError includes TimeoutError.
 FAILURES: Final = (OSError, UnicodeEncodeError, psycopg.Error)
 
-# These end the session of a node that is frozen or cut off, and so release its locks and its connection slot. They must
-# not reach a session that a pooler shares with others. A pooler tells its clients a process id of its own making.
+# These timeouts end the session of a frozen or disconnected node, which releases its locks and its connection slot.
+# They must not be set on a session that a pooler shares with other clients. The first statement detects a pooler, which
+# reports a made-up process id to its clients.
 _SET_SESSION: Final = """
 DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
     RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';
@@ -47,7 +49,8 @@ SET statement_timeout = {timeout_ms}; SET lock_timeout = 0; SET idle_in_transact
 SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; SET tcp_user_timeout = '30s'
 """
 
-# libpq's ``target_session_attrs`` trusts the greeting, and PgBouncer repeats that of a standby after its promotion.
+# Asks the server whether it is read-only. libpq's ``target_session_attrs`` is not enough: it trusts the startup
+# parameters, and PgBouncer keeps reporting a standby's parameters after the standby is promoted.
 _HELLO: Final = """
 SELECT current_setting('transaction_read_only')::boolean,
     EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'log') AND EXISTS (
@@ -80,7 +83,7 @@ class Database(NamedTuple):
     listens: bool = True  # False: no LISTEN or other session state, as behind PgBouncer
     # A statement that takes longer raises TimeoutError. None means no timeout.
     statement_s: float | None = STATEMENT_S
-    application_name: str = "raftqd"  # unless the user sets one
+    application_name: str = "raftqd"  # used unless the user sets an application name
 
     @property
     def server_timeout_ms(self) -> int:
@@ -93,10 +96,10 @@ class UnfinishedRestoreError(StartError):
 
 
 class Rank(NamedTuple):
-    """How new the log of a server is. A greater one is newer."""
+    """Orders servers by how new their log is. A greater rank means a newer log."""
 
-    epoch: int = 0  # of the last entry; 0 if there is none
-    # Another server wrote that entry, so this one will begin a higher epoch.
+    epoch: int = 0  # the epoch of the last entry; 0 if the log is empty
+    # True if another server wrote the last entry. This server will then begin a higher epoch.
     is_promoted: bool = False
 
 
@@ -130,7 +133,7 @@ async def connect_to(database: Database, address: Address) -> Connection:
 async def newest_host(
     database: Database, check: _Check, wait_s: float, skipped: Address | None = None
 ) -> Host:
-    """Return the writable host with the newest log, or the first of several.
+    """Return the writable host with the newest log. In a tie, the first host wins.
 
     Args:
         database: the database and the schema.
@@ -161,12 +164,12 @@ async def newest_host(
 
 
 class _Attempt:
-    """What one address has last answered."""
+    """The result of the latest attempt to connect to one address."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
-        self.rank: Rank | None = None  # known if it is writable
-        self.connection: Connection | None = None  # if it has passed
+        self.rank: Rank | None = None  # set if the server is writable
+        self.connection: Connection | None = None  # set if the server has passed the checks
         self.error: Exception | None = None
 
     async def run(self, database: Database, check: _Check) -> None:
@@ -199,7 +202,7 @@ async def _rank_of(connection: Connection, schema: str) -> Rank:
 async def _try_all(
     attempts: list[_Attempt], database: Database, check: _Check, wait_s: float
 ) -> None:
-    """Try all addresses concurrently, until each has answered or ``wait_s`` after one has passed.
+    """Try all addresses concurrently. Stop when all have answered, or ``wait_s`` after the first passes ``check``.
 
     libpq tries them in turn, so a silent one would delay every connection by ``connect_timeout``. An address that
     refuses is tried again meanwhile, because it may be a standby that is being promoted.
@@ -231,7 +234,8 @@ def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError
         return StartError(_NO_PRIMARY)
     text = "; ".join(
         f"{it.address.get('host')}:{it.address.get('port', 5432)}: {error}"
-        if len(attempts) > 1 and not error.startswith("connection failed: ")  # that names the host
+        # Such a message already names the host.
+        if len(attempts) > 1 and not error.startswith("connection failed: ")
         else error.removeprefix("connection failed: ")
         for it, error in errors.items()
     )
@@ -246,7 +250,7 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
     """Return the options in a connection string, or raise a ``StartError`` that quotes no part of it."""
     try:
         given = conninfo_to_dict(dsn)
-    except psycopg.ProgrammingError:  # its message can quote any part of the string
+    except psycopg.ProgrammingError:  # hide libpq's message, which can quote the password
         raise StartError(_INVALID_DSN) from None
     # A stray "/", "@" or ";" turns part of a password into the port, the host or the name, which errors would quote.
     has_bad_port = re.search(r"[^\d, ]", str(given.get("port", "")))
@@ -261,7 +265,7 @@ def _options(database: Database) -> dict[str, Any]:
     """Return libpq's options from the connection string, the service file, the environment and our defaults. Blocks."""
     given = parse_dsn(database.dsn)
     inherited = psycopg.pq.Conninfo.get_defaults()
-    if "service" in given:  # libpq reads its file only when it begins to connect
+    if "service" in given:  # libpq reads the service file only when it begins to connect
         begun = psycopg.pq.PGconn.connect_start(database.dsn.encode())
         inherited = begun.info
         begun.finish()
@@ -280,7 +284,7 @@ def _options(database: Database) -> dict[str, Any]:
 
 
 class Session:
-    """A connection that tasks take turns to use. ``open_connection`` is called at first, and after it was closed."""
+    """A connection that asyncio tasks use one at a time. ``open_connection`` opens it on demand, also after a close."""
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]]) -> None:
         self._open_connection = open_connection

@@ -16,7 +16,8 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 
-_MAX_PREPARED: Final = 100  # further statements of a connection are parsed each time
+# Prepared statements per connection; any further statement is parsed on each use.
+_MAX_PREPARED: Final = 100
 _LOST: Final = "the connection was lost"
 _SET_TIMEOUTS: Final = (
     "SELECT set_config('statement_timeout', '{}', true), set_config('lock_timeout', '0', true)"
@@ -60,7 +61,8 @@ class Connection:
         self._prepared: dict[str, bytes] = {}
         self._loop = asyncio.get_running_loop()
         self._has_progressed = asyncio.Event()
-        # After an error, libpq closes its descriptor while the event loop would still watch it.
+        # Watch a duplicate of the socket, because after an error libpq closes its descriptor without removing it from
+        # the event loop.
         self._socket = os.dup(self._libpq.socket)
         self._loop.add_reader(self._socket, self._on_readable)
 
@@ -92,7 +94,8 @@ class Connection:
         try:
             yield
         except BaseException:
-            self.close()  # ROLLBACK could wait for the database again
+            # Close instead of sending ROLLBACK, which could block on the database again.
+            self.close()
             raise
         await self.execute("COMMIT")
 
@@ -107,7 +110,10 @@ class Connection:
             self._has_progressed.set()
 
     def _send_statement(self, sql: str, values: Sequence[Any]) -> None:
-        """Queue a pipeline, which the server runs as one transaction. It infers the types of the parameters."""
+        """Queue a statement as a pipeline, which the server runs as one transaction.
+
+        The server infers the types of the parameters.
+        """
         libpq, name = self._libpq, self._prepared.get(sql)
         dumped = self._converter.dump_sequence(values, [_format_of(value) for value in values])
         libpq.enter_pipeline_mode()
@@ -122,7 +128,7 @@ class Connection:
         libpq.pipeline_sync()
 
     async def _round_trip(self, send: Callable[..., None], *arguments: Any) -> PGresult:
-        """Call ``send``, and return the last result once the server is ready for more, and so has committed."""
+        """Call ``send`` and return the last result once the server is ready again, which means after any commit."""
         if self.is_closed:
             raise ConnectionError(_LOST)
         libpq, results = self._libpq, list[PGresult]()
@@ -174,6 +180,9 @@ class Connection:
 
 
 def _format_of(value: Any) -> PyFormat:
-    """Return the binary format for bytes and lists of them. Only text fits whichever type the server infers."""
+    """Return a parameter's wire format: binary for bytes and lists of bytes, otherwise text.
+
+    Unlike the binary format, text is valid for whichever type the server infers.
+    """
     is_bytes = type(value) is bytes or (type(value) is list and bytes in map(type, value))
     return PyFormat.BINARY if is_bytes else PyFormat.TEXT

@@ -4,7 +4,7 @@ from collections import deque
 from typing import Final, NamedTuple
 from uuid import UUID
 
-ENTRIES_KEPT: Final = 10_000  # more than are logged between two heartbeats
+ENTRIES_KEPT: Final = 10_000  # more entries than are logged between two heartbeats
 
 
 class Applied(NamedTuple):
@@ -26,7 +26,7 @@ class HashCheck:
 
     def compare(self, reports: dict[UUID, Applied]) -> None:
         """Update ``verified`` from the reports of all running nodes."""
-        # A node may be ahead at each heartbeat, so its previous report is tried again.
+        # Compare each node's previous report too, because its latest report may always be ahead of this node.
         for session, theirs in (*self._previous.items(), *reports.items()):
             offset = theirs.log_index - self.own[0].log_index
             if 0 <= offset < len(self.own) and self.own[offset].id == theirs.id:

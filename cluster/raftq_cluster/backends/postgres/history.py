@@ -1,8 +1,8 @@
 """Keep the job history in the database: an implementation of ``raftq_cluster.history.database.Database``.
 
-All nodes offer the rows of every log entry. A write locks the only row of ``history_coverage``, which says what has been
-stored, so the first node inserts the rows and the others skip them. The history has its own connections, so that it
-never delays the log.
+All nodes offer the rows of every log entry. A write locks the only row of ``history_coverage``, which says what has
+been stored, so the first node inserts the rows and the others skip them. The history has its own connections, so that
+it never delays the log.
 """
 
 import re
@@ -26,8 +26,9 @@ _IDLE_S: Final = 5  # after this, the server frees the lock of a node that hangs
 class PostgresHistory:
     """The tables of the history in a node's database. Connections are opened on demand.
 
-    ``position`` returns the node's last applied entry. A write fails if the database has lost that entry, because
-    rows of lost entries would take the place of those that follow. It is None for a command that runs no node.
+    ``position`` returns the node's last applied entry, or None in a command that runs no node. A write fails if the
+    database has lost that entry. Otherwise the rows of lost entries would displace those of the new entries that reuse
+    their log indexes.
     """
 
     def __init__(self, primary: Primary, position: Callable[[], Position | None]) -> None:
@@ -49,7 +50,7 @@ class PostgresHistory:
         """Do nothing: autovacuum removes deleted rows."""
 
     async def purge(self) -> None:
-        """Do nothing: only a full vacuum would remove their bytes, and it blocks all other use of a table."""
+        """Do nothing: only ``VACUUM FULL`` erases deleted rows from disk, and it locks the whole table."""
 
     async def close(self) -> None:
         self._reader.close()
@@ -77,7 +78,8 @@ class PostgresHistory:
 
 def _locked(generator: _SqlGenerator[T], position: Position | None) -> _SqlGenerator[tuple[T, int]]:
     """Run an SQL generator under the lock. Return its result, and the size of all rows afterwards."""
-    # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
+    # Do not wait for standbys, so that one that is down cannot block the history. Rows that a failover loses show up as
+    # a gap in the history.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
     if position is not None:

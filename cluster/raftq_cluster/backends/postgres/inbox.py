@@ -29,7 +29,8 @@ from raftq_cluster.core import operations as op
 MAX_TASKS: Final = 1_000  # in one batch: about 30 ms of work for the node
 MAX_BYTES: Final = 4 * 2**20  # a batch ends with the task that reaches this size
 MAX_SCAN_MS: Final = 100  # a batch also ends after this time, even if it is empty
-# The interval of passes if nothing is inserted. A pass makes later checks skip the rows of open transactions.
+# The interval between passes while nothing is inserted. After a pass, the checks for new tasks can skip the rows of
+# transactions that are still open.
 PASS_S: Final = 1.0
 SWEEP_S: Final = 5.0  # the interval of sweeps
 # Reads that yield no task delay the next sweep by ten times their duration.
@@ -68,8 +69,8 @@ class Inbox:
         self._validator = validator
         self._cursor = Cursor()
         self._next_pass_s = self._next_sweep_s = 0.0
-        self.held_prefixes: set[str] = set()  # those with tasks that wait for their storage quota
-        self.passes = 0  # how many have ended
+        self.held_prefixes: set[str] = set()  # prefixes whose tasks wait for storage quota
+        self.passes = 0  # the number of completed passes
         self.may_have_tasks = True  # the next round trip should read a batch
 
     @property
@@ -78,7 +79,7 @@ class Inbox:
         return self._cursor.seen
 
     def restart(self) -> None:
-        """Begin a sweep, because the server may be another one."""
+        """Begin a sweep. Call this when the database server may have changed."""
         self._cursor, self.may_have_tasks = Cursor(), True
 
     def request_sweep(self) -> None:
@@ -90,7 +91,7 @@ class Inbox:
         return self.may_have_tasks or time.monotonic() >= min(self._next_pass_s, self._next_sweep_s)
 
     async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> InboxBatch | None:
-        """Return the next batch, or None if there are no tasks. It is read again unless you call ``advance``.
+        """Return the next batch, or None if there are no tasks. Until ``advance`` is called, the same rows are read.
 
         ``peek`` calls the SQL function. ``load`` must leave room for more tasks.
         """
@@ -107,7 +108,7 @@ class Inbox:
         following = Cursor(None, after_key, last_key, began) if last_key else Cursor(began)
         tasks = [row[3:] for row in rows if row[3] is not None]
         batch = prepare(self._validator, tasks, following, self.held_prefixes, load.log_format)
-        # After the end of a longer pass, another one must find what was committed meanwhile.
+        # After a pass of several batches, start another pass for the rows that were committed meanwhile.
         self.may_have_tasks = bool(tasks or last_key or cursor.began)
         ended_s = time.monotonic()
         self._next_pass_s = ended_s + PASS_S

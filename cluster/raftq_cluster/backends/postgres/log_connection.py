@@ -1,9 +1,10 @@
 """The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``.
 
 While a node cannot write, its clients cannot renew their leases. So the first entry afterwards must be the marker
-``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``). The database writes it, before any append that has
-missed its deadline. The node could not: a frozen server still executes an append that the node has long given up on.
-After an outage that the node knows of, such as a lost connection or a freeze of its process, the deadline is 0.
+``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``). The database writes the marker before any append
+that has missed its deadline. The node cannot decide that alone, because a frozen server still executes an append that
+the node has long given up on. After an outage that the node knows of, such as a lost connection or a freeze of its
+process, it forces the marker by passing the deadline 0.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -21,10 +22,11 @@ from raftq_cluster.config import StartError
 # The values of ``Row.kind``, which says what ``Row.entry`` contains.
 OPERATIONS: Final = 0  # a node's batch
 TASKS: Final = 1  # tasks from the inbox
-NEW_EPOCH: Final = 2  # nothing: a standby was promoted, or the tables were upgraded or restored
-FORMAT: Final = 4  # nothing: an operator has raised the log format
+# An empty marker: a standby was promoted, or the tables were upgraded or restored.
+NEW_EPOCH: Final = 2
+FORMAT: Final = 4  # an empty marker: an operator has raised the log format
 VALUES: Final = 6  # the tasks and chunks whose values have moved to the table ``value``
-OUTAGE: Final = 7  # nothing: clients may have been unable to renew their leases
+OUTAGE: Final = 7  # an empty marker: clients may have been unable to renew their leases
 # Rows of these kinds are not entries, but notices for the caller.
 INBOX: Final = 3  # the inbox has new tasks
 NEW_SERVER: Final = 5  # the next ``append`` will log ``NEW_EPOCH``
@@ -39,7 +41,7 @@ _STUCK_PROCESS: Final = """
 SELECT a.pid, coalesce(a.wait_event, a.state) FROM {schema}.lock k JOIN pg_stat_activity a ON a.backend_xid = k.xmax
 WHERE k.name = 'log' AND a.xact_start < clock_timestamp() - $1 * interval '1 ms'
 """
-# A row that was committed before a snapshot, or that has a transaction id of another server.
+# Finds an inbox row that was committed before the ``pg_snapshot`` $1, or whose transaction id is from another server.
 _OLDER_INBOX_ROW: Final = """
 SELECT FROM {schema}.inbox
 WHERE pg_visible_in_snapshot(xid, $1::text::pg_snapshot) OR xid >= pg_snapshot_xmax(pg_current_snapshot()) LIMIT 1
@@ -73,7 +75,7 @@ class Row(NamedTuple):
     epoch: int  # increases whenever another server continues the log
     kind: int
     format: int
-    entry: bytes  # may be empty if it is the node's own
+    entry: bytes  # may be empty for the entry that this node has just appended
 
 
 async def has_inbox_rows_after(primary: Primary, drain: Callable[[], Awaitable[None]]) -> bool:
@@ -89,7 +91,7 @@ async def has_inbox_rows_after(primary: Primary, drain: Callable[[], Awaitable[N
 
 
 def is_full_reply(rows: Sequence[Row]) -> bool:
-    """Return whether one call could not have returned more rows, so that the log may have further entries."""
+    """Return whether a reply has reached its size limit, in which case the log may have more entries."""
     return len(rows) >= MAX_ROWS or sum([len(row.entry) for row in rows]) >= MAX_BYTES
 
 
@@ -223,7 +225,8 @@ class LogConnection:
         return rows
 
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
-        # The marker was appended in this session, unless a pooler can switch sessions.
+        # Once this session has appended its ``OUTAGE`` marker, the server is known to be the one that continues the
+        # log. That does not hold behind a pooler, which can switch sessions.
         is_same_server = self.database.listens and not self._needs_marker
         found = await self._fetch(sql, *after, self._primary.epoch, is_same_server, *values)
         rows = [Row._make(row) for row in found]

@@ -28,7 +28,7 @@ _log = structlog.get_logger(__name__)
 
 
 def prepare_machine(machine: Machine, row: Row) -> None:
-    """Apply what a row says besides its operations. Call this right before the operations are applied."""
+    """Apply a row's log format, outage marker or moved values. Call this right before applying its operations."""
     machine.rules = row.format  # each log format has the rules with the same number
     if row.kind in {OUTAGE, NEW_EPOCH}:
         machine.grace.interrupt()  # clients may have been unable to renew their leases

@@ -1,8 +1,8 @@
 """Keep the view ``queues`` up to date, and delete the values that no node needs any more. Every node does both.
 
-A node compares its queues with its copy of the table ``queue_stats``, and writes only the differences. Each write
-replaces the table's version, and fails if that has changed. The node reads the version before it reads its queues, so
-rows never go back in time. It leaves the work to a node that has written lately.
+A node compares its queues with its copy of the table ``queue_stats``, and writes only the differences. Each write is a
+compare-and-swap on the table's version. The node reads the version before it reads its queues, so older data never
+overwrites newer data. A node skips the update if another node has written recently.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class Maintenance:
         self._read = read
         self._rows: dict[str, tuple[Any, ...]] = {}  # the table at ``_version``, by queue
         self._version: UUID | None = None
-        # A log index, and the version of the table that shows its queues.
+        # The log index at which the queues were last compared with the table, and the table's version afterwards.
         self._compared: tuple[int, UUID | None] = (0, None)
 
     async def run(self) -> None:
@@ -68,7 +68,7 @@ class Maintenance:
     async def _repeat(
         self, step: Callable[[Connection], Awaitable[bool]], failure: LastingFailure
     ) -> None:
-        """Call a step at intervals, and at once while it returns that it has more to do."""
+        """Call ``step`` periodically. If it returns True, it has more work, and is called again at once."""
         has_more = False
         while True:
             await asyncio.sleep(0 if has_more else self._interval_s())
@@ -79,7 +79,7 @@ class Maintenance:
                 failure.clear()
             except (*FAILURES, StartError) as error:
                 failure.note(error_message(error))
-            except BackendError:  # an outage or an import, which are reported themselves
+            except BackendError:  # caused by an outage or an import, which are reported elsewhere
                 failure.clear()
 
     def _interval_s(self) -> float:
@@ -101,7 +101,8 @@ class Maintenance:
         if (index, version) != self._compared:
             queues = (await self._read(Queues((), (), sys.maxsize))).value
             await self._write(connection, queues)
-            # A queue's next token or batch becomes claimable without a log entry, and a group's unused tokens add up.
+            # With rate limits or batching, the claimable count can change without a log entry. In that case, compare
+            # the queues again next time, even at the same log index.
             limited = [it for it in queues if it.claimable < it.ready]
             is_timed = any(it.rate or it.batch_size or it.claimable for it in limited)
             self._compared = (index, None if is_timed else self._version)

@@ -35,12 +35,12 @@ from raftq_cluster.version import VERSION
 
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
 POLL_S: Final = 0.05  # polling interval without notifications
-RUNNING_S: Final = 5  # a node counts as running if its last heartbeat is more recent
+RUNNING_S: Final = 5  # a node counts as running for this long after its last heartbeat
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
 # Notifications and heartbeats may be lost, so their commits need not wait for a disk or a standby.
 _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
 _NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
-# Any role can send a notification, and ``int`` raises for a very long one.
+# Longer payloads are not parsed: any database role can send a notification, and ``int`` raises on a very long string.
 _MAX_INDEX_DIGITS: Final = 19
 # Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Peer.
 _UPDATE_MEMBERS: Final = """
@@ -82,7 +82,7 @@ class Peer(NamedTuple):
     workers: tuple[WorkerStatus, ...]
     warnings: Sequence[str]
     max_stored_bytes: int
-    silent_ms: int  # since the node last updated its row
+    silent_ms: int  # time since the node last updated its row
     up_ms: int
     applied_id: UUID = START.id
     applied_hash: str = ""
@@ -181,7 +181,7 @@ class Peers:
             version=VERSION,
             applied=self._reader.applied(),
             reads_format=self._reads_format,
-            workers=(),  # the service adds these and the warnings
+            workers=(),  # the service adds this node's workers and warnings
             warnings=(),
             max_stored_bytes=self.max_stored_bytes,
             silent_ms=0,
@@ -198,7 +198,8 @@ class Peers:
     def inbox_warnings(self) -> Iterator[str]:
         """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows.
 
-        Every token can read them, so they name no prefix, and quote no reason, which can name a queue.
+        Clients can read warnings whatever their permissions. So these contain no prefix, and no rejection reason, which
+        could name a queue.
         """
         schema = self._database.schema
         if self._reader.insert_limits().full_prefixes:
@@ -227,7 +228,8 @@ class Peers:
     async def raise_format(self, number: int) -> bool:
         """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
-        failure = LastingFailure("the log format cannot be raised")  # the caller is told
+        # This failure is only logged, not published as a warning, because the caller gets an error.
+        failure = LastingFailure("the log format cannot be raised")
         return await self._try_fetch(failure, sql, number) is not None
 
     async def _heartbeat_loop(self) -> None:

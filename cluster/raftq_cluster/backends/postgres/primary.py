@@ -1,8 +1,8 @@
 """Find the server that has the current log, and open all connections of a node to it.
 
-A host counts as found only if it is writable by its own answer, no host that responds has a newer epoch, and it passes
-the checks in ``Primary._check``. Only the log's connection searches. All others follow it, so that none of them stays at an
-old primary.
+A host is chosen only if it reports that it is writable, no responding host has a newer epoch, and it passes the checks
+in ``Primary._check``. Only the log's connection searches for a host. All other connections use the same host, so that
+none of them stays on an old primary.
 """
 
 import asyncio
@@ -15,9 +15,9 @@ from raftq_cluster.backends.postgres.connections import FAILURES, Address, Datab
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.config import StartError
 
-# How long a node waits for the other hosts after one has passed. A node that has seen no epoch yet waits longer.
+# How long to wait for the other hosts once one has passed the checks. A node that has seen no epoch yet waits longer.
 RECONNECT_WAIT_S: Final = 0.5
-WATCH_S: Final = 3.0  # the interval at which a node asks the hosts that it does not use
+WATCH_S: Final = 3.0  # how often a node checks whether another host has become the primary
 # The interval at which a starting node asks whether a restore has finished.
 RESTORE_RETRY_S: Final = 1.0
 _UNFINISHED_RESTORE: Final = "RQ006"  # SQLSTATE
@@ -33,8 +33,8 @@ class Primary:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self.epoch = 0  # the highest that this node has seen
-        self.cluster_id = ""  # from the first ``find`` on
+        self.epoch = 0  # the highest epoch that this node has seen
+        self.cluster_id = ""  # set by the first ``find``
         self.durability = ""  # for ``Status``
         self._address: Address | None = None
         self._searcher: Connection | None = None  # the result of the last ``find``
@@ -51,7 +51,8 @@ class Primary:
         host = await connections.newest_host(self.database, self._check, wait_s)
         if host.address != self._address:
             self.close_followers()
-            while self._attempts:  # the old host may be silent
+            # Abort pending connection attempts, because the old host may never answer.
+            while self._attempts:
                 self._attempts.pop().reschedule(0)
         self._address, self._searcher = host.address, host.connection
         self.epoch = max(self.epoch, host.rank.epoch)
@@ -88,12 +89,12 @@ class Primary:
         return await self.find()
 
     def close_followers(self) -> None:
-        """Close the results of ``connect``, because they may be connected to another server than the log's."""
+        """Close the connections that ``connect`` has opened, because the log may have moved to another server."""
         for connection in list(self._followers):
             connection.close()
 
     async def watch(self) -> None:
-        """Make the node leave a primary that still runs after another host has taken over. Run until cancelled."""
+        """Disconnect from the current primary if another host has taken over. Runs until cancelled."""
         while True:
             await asyncio.sleep(WATCH_S)
             with suppress(*FAILURES, StartError):  # the usual case: the others are standbys

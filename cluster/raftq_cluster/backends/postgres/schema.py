@@ -3,8 +3,8 @@
 Only the ``raftqd pg`` commands change the schema; a node never does. Several of these commands can run at once: the
 first takes a lock, and the others find the work done.
 
-A node accepts a later schema, because it must keep running during a rolling upgrade, and start again after a rollback.
-So a migration only adds (``.github/CONTRIBUTING.md``). What locks an old node out is the log format.
+A node accepts a newer schema, because it must keep running during a rolling upgrade, and start again after a rollback.
+So migrations must be additive (``.github/CONTRIBUTING.md``). Only a newer log format locks an old node out.
 
 The name of the schema is put into SQL without quotes. ``check`` and ``migrate`` validate it with
 ``check_name``. Before you pass a name to another function of this module, call ``check_name`` yourself.
@@ -27,7 +27,7 @@ from raftq_cluster.config import StartError
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
-# IF NOT EXISTS would need the privilege CREATE on the database even if the schema exists.
+# Avoids CREATE SCHEMA IF NOT EXISTS, which needs the privilege CREATE on the database even if the schema exists.
 _CREATE_SCHEMA: Final = """\
 DO $$ BEGIN IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') THEN CREATE SCHEMA {schema}; END IF; END $$;
 """
@@ -76,7 +76,7 @@ async def version_of(connection: Connection, schema: str) -> int:
     Raises:
         StartError: the schema is being restored.
     """
-    # ``pg_tables`` is current, whereas ``to_regclass`` can remember a miss from before a wait for the lock.
+    # Query ``pg_tables``, because ``to_regclass`` can return a cached "not found" from before the wait for the lock.
     has_versions = await connection.fetchval(
         "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')",
         schema,
@@ -122,7 +122,8 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
     """
     check_name(schema)
     await _check_server(connection)
-    # Any role can hold an advisory lock, which must not block a deployment that runs ``pg init`` at each start.
+    # Skip the lock if there is nothing to migrate. Any role can hold an advisory lock, and could otherwise block a
+    # deployment that runs ``pg init`` at each start.
     if (version := await version_of(connection, schema)) >= latest_version():
         return version, version
     async with connection.transaction():
@@ -142,7 +143,7 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
 
 
 def empty_table_error(schema: str, table: str) -> UnfinishedRestoreError:
-    """Return the error for a table that has rows in every complete schema."""
+    """Return the error for a table that is unexpectedly empty, which indicates an unfinished restore."""
     return UnfinishedRestoreError(
         f"the table {schema}.{table} is empty: a restore has not finished"
     )

@@ -30,21 +30,23 @@ from raftq_cluster.core.state import MachineError
 from raftq_cluster.process_memory import freeze_large_state, gc_paused
 
 RECORDS: Final = 500  # records in one row of a snapshot: a few milliseconds of work
-MAX_PART_BYTES: Final = 4 * 2**20  # of one row, unless a single record is larger
+# Size limit of one snapshot row, unless a single record is larger.
+MAX_PART_BYTES: Final = 4 * 2**20
 _PARTS_PER_STATEMENT: Final = 8
 # A snapshot is due when replaying the log would take longer than this, and also three times as long as writing the last
 # snapshot took.
 REPLAY_S: Final = 2.0
-# It is also due when the log has grown by this much, and by twice the size of a snapshot. And when this much, and half
-# of the table ``value``, is no longer used, because only a snapshot frees that.
+# A snapshot is also due when the log has grown by this much and by twice the size of a snapshot. It is due too when
+# this many bytes, and at least half, of the table ``value`` are unused, because only a snapshot frees them.
 LOG_BYTES: Final = 64 * 2**20
-_RECORD_BYTES: Final = 100  # of a task in a snapshot, without its value
+_RECORD_BYTES: Final = 100  # estimated size of a task in a snapshot, without its value
 IDS_PER_STATEMENT: Final = 10_000
-# How much of the log is kept before a snapshot at most, for nodes that lag a little.
+# Compaction keeps up to this much of the log before the snapshot, for nodes that lag a little.
 ENTRIES_KEPT: Final = 1_000
 BYTES_KEPT: Final = 32 * 2**20
-RETRY_S: Final = 10.0  # after a snapshot has failed
-THROTTLE_S: Final = 0.5  # short enough that the node still counts as available
+RETRY_S: Final = 10.0  # delay before a failed snapshot is retried
+# The longest wait in ``throttle``; short enough that the node still counts as available.
+THROTTLE_S: Final = 0.5
 _LOAD: Final = """
 SELECT index, id, format, records FROM {schema}.snapshot
 WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part < $1 + $2 ORDER BY part
@@ -138,9 +140,10 @@ class SnapshotWriter:
         self.failure = LastingFailure("the log cannot be compacted")
         self._retry_at_s = inf
         self._replay_s = self._last_write_s = 0.0
-        self._log_bytes = 0  # of the entries since the last snapshot
+        self._log_bytes = 0  # size of the entries since the last snapshot
         self._peak_stored_bytes = 0  # since the last snapshot
-        self._needed_index = 0  # a snapshot before this index still names many unused values
+        # A snapshot older than this index still references many unused values.
+        self._needed_index = 0
         self._latest_index = 0  # log index of the latest snapshot that this node knows
         self._is_requested = False
         self._task: asyncio.Task[None] | None = None
@@ -158,7 +161,8 @@ class SnapshotWriter:
     def start(self, machine: Machine, position: Position) -> None:
         """Start writing a snapshot of the current state, which must be due."""
         self._is_requested, self._retry_at_s = False, inf
-        if self._has_drained(machine):  # an earlier snapshot of another node is no substitute
+        # Only a snapshot from this index on frees the unused values, so another node's older one is not enough.
+        if self._has_drained(machine):
             self._needed_index = position.log_index
         self._replay_s, self._log_bytes, self._peak_stored_bytes = 0.0, 0, machine.stored_bytes
         with gc_paused():
@@ -193,7 +197,7 @@ class SnapshotWriter:
         return self._log_bytes > max(LOG_BYTES, 2 * size_bytes)
 
     async def throttle(self, machine: Machine) -> None:
-        """Wait for the running snapshot, at most ``THROTTLE_S``, if the log has outgrown it already.
+        """Wait up to ``THROTTLE_S`` for the running snapshot, if the log has already grown enough for the next one.
 
         Without this backpressure, the log would grow for as long as a busy server delays the snapshot.
         """
@@ -243,7 +247,7 @@ class SnapshotWriter:
         if not await connection.fetchval(_LOCK.format(schema=schema)):
             return False
         newest = await connection.fetchval(_NEWEST.format(schema=schema))
-        # Never go back: the values that only an earlier snapshot names may be deleted.
+        # Never replace a snapshot by an older one, which could reference values that are already deleted.
         if newest > min(position.log_index, max(self._latest_index, self._needed_index)):
             self._latest_index = newest
             return False
@@ -272,7 +276,7 @@ async def purge_before(primary: Primary, index: int) -> None:
 async def store(
     connection: Connection, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
-    """Replace the snapshot, and mark the values that it does not use. The caller's transaction has the snapshot lock."""
+    """Replace the snapshot, and mark the values that it does not use. The caller must hold the snapshot lock."""
     count = await connection.fetchval(_PART_COUNT.format(schema=schema))
     for first in range(0, count, _PARTS_PER_STATEMENT):
         await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)

@@ -1,23 +1,25 @@
 """Decide how long a round trip to the database may take before it counts as a stall, which extends the leases. Pure.
 
-If every slow round trip did, a database that is always slow would keep a dead worker's lease forever. So the limit grows
-with the duration of recent commits. That does not help if slow and fast commits alternate. So once stalls have prolonged
-one grace period several times, only those count that make requests time out, until that period has ended.
+If every slow round trip counted as a stall, a database that is always slow would keep a dead worker's lease forever. So
+the limit grows with the duration of recent commits. That does not help if slow and fast commits alternate. So once
+stalls have extended one grace period several times, the limit rises to the request timeout until that period ends.
 """
 
 from typing import Final
 
 STALL_S: Final = 1.0  # a longer round trip may have kept clients from renewing leases
-LONG_STALL_S: Final = 5.0  # requests time out, so this is an outage however often it happens
-MAX_EXTENSIONS: Final = 3  # of one grace period, before short stalls are ignored
+# Requests time out after this long, so such a round trip always counts as a stall.
+LONG_STALL_S: Final = 5.0
+# Short stalls are ignored once a grace period has been extended this often.
+MAX_EXTENSIONS: Final = 3
 
 
 class StallLimit:
-    """Follows the grace periods in the log, whichever node has caused them."""
+    """Computes the stall threshold from the lease grace periods in the log, whichever node has caused them."""
 
     def __init__(self) -> None:
         self._until_ms = 0
-        self._extensions = 0  # since the last entry at which any lease could expire
+        self._extensions = 0  # how often the current grace period has been extended
 
     def note_entry(self, now_ms: int, grace_until_ms: int) -> None:
         """Record the log time and the end of the grace period after an entry."""
@@ -28,5 +30,5 @@ class StallLimit:
         self._until_ms = grace_until_ms
 
     def limit_s(self, allowance_s: float) -> float:
-        """Return the longest round trip that is no stall. ``allowance_s`` is the part that recent commits explain."""
+        """Return the duration above which a round trip is a stall. ``allowance_s`` allows for a slow database."""
         return allowance_s + (STALL_S if self._extensions < MAX_EXTENSIONS else LONG_STALL_S)

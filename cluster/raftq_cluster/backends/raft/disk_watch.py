@@ -20,7 +20,8 @@ from raftq_cluster.backends.raft.storage.store import DurableLog
 # The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on
 # a busy hard disk.
 SLOW_SYNC_S: Final = 0.25
-# A disk is stalled if a sync runs longer than this, and ``OUTLIER_FACTOR`` times as long as the majority's last ones.
+# A disk is stalled if a sync runs longer than this, and also ``OUTLIER_FACTOR`` times as long as the latest syncs of a
+# majority of the voters.
 SYNC_STALL_S: Final = 0.5
 # A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
 # a factor of up to three, because a sync covers up to three files.
@@ -28,7 +29,7 @@ OUTLIER_FACTOR: Final = 4
 # Timeouts are extended by this many syncs of the majority. A write waits for the previous entry and then for its own,
 # and each of the two may have to wait for a sync that is already running.
 ALLOWANCE_SYNCS: Final = 4
-# Low enough that a node still responds within the client's default timeout of 30 s.
+# The most by which timeouts are extended, so that a node still responds within the client's default timeout of 30 s.
 MAX_ALLOWANCE_S: Final = 20
 _log: Final = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class DiskWatch:
         self._engine = engine
         self._statuses = statuses
         self._is_eligible = is_eligible
-        self.is_stuck = False  # it applies no more entries, because its disk is full
+        self.is_stuck = False  # True while this node applies no entries because its disk is full
         self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
         disk.on_synced = self._on_synced
 
@@ -62,7 +63,7 @@ class DiskWatch:
         """
         last_s = self._disk.last_sync_s
         if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:
-            return  # a stalled leader is an outlier compared with this disk in any case
+            return  # no report is needed: this disk is still much faster than any stalled leader's
         reported_s = self._statuses.sync_times.last_ms / 1_000
         if last_s > 2 * reported_s:
             self._record_sync_times()
@@ -88,7 +89,7 @@ class DiskWatch:
         is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
         lacks_space = lacks_snapshot or self._engine.consensus.lacks_disk_space
         self.is_stuck = is_started and self._is_follower() and lacks_space
-        # One check is enough, because a needless transfer to a fast disk is cheap.
+        # Act on a single bad reading, because a needless transfer to a node with a fast disk is cheap.
         if self._statuses.is_full or (is_long and is_outlier):
             self._transfer_leadership(is_stalled=is_long)
 

@@ -60,8 +60,9 @@ ALLOWANCE_ROUND_TRIPS: Final = 7
 class Engine:
     """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues.
 
-    ``consensus`` speaks Raft with the peers. Its ``leading_term`` is 0 until it has set itself up as the leader, which
-    follows ``is_leader``. ``core`` is Raft's core, with the commit index; the state machine is ``applier.machine``.
+    ``consensus`` runs the Raft protocol with the peers. Its ``leading_term`` is 0 until it has initialized its leader
+    state, which happens shortly after ``is_leader`` becomes true. ``core`` is the Raft core, which holds the commit
+    index. The state machine is ``applier.machine``.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class Engine:
         self._is_disk_full = False  # only so that the error is logged once
         self.disk_allowance_s = 0  # ``DiskWatch`` raises it while the disks are slow
 
-        # Three reasons to fail new proposals.
+        # New proposals fail while any of these three fields is set.
         self._outage = ""  # see ``set_outage``
         self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
@@ -99,7 +100,8 @@ class Engine:
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
         versions = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
         log = ConfigLog(disk, applier.members, self._on_members_changed, **versions)
-        self._config_log = log  # ``disk``, and the member list and format that its entries set
+        # Wraps ``disk``, and tracks the member list and the log format that its entries set.
+        self._config_log = log
         self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
         self.core = consensus.core
         self.process = process = self._random.getrandbits(63)  # differs at each start of the node
@@ -137,7 +139,7 @@ class Engine:
 
     @property
     def allowance_s(self) -> int:
-        """What slow disks and slow links add to the timeouts of proposals, reads and transfers."""
+        """The seconds that are added to the timeouts of proposals, reads and transfers for slow disks and links."""
         return self.disk_allowance_s + round(ALLOWANCE_ROUND_TRIPS * self.core.round_trip_s)
 
     @property
@@ -146,7 +148,7 @@ class Engine:
         return self._stop_reason or self._outage
 
     def set_outage(self, reason: str) -> None:
-        """Fail waiting and new requests with ``reason``, so that clients try another node. "" ends that."""
+        """Fail waiting and new requests with ``reason``, so that clients try another node. "" ends the outage."""
         self._outage = reason
         if reason:
             self.consensus.reads.fail(StoppedError(reason))
@@ -163,10 +165,10 @@ class Engine:
 
     @property
     def is_restored(self) -> bool:
-        """Whether the state is at least as new as any that an earlier process of this node can have served.
+        """Whether the state is at least as new as any state that this node served before its restart.
 
-        That process applied only entries that were on its disk. All of these are applied again or were never committed,
-        once this process has applied the last of them, or an entry of a later term.
+        Before the restart, the node applied only entries that were on its disk. So it is restored once it has applied
+        the last of those entries, or an entry of a later term, which proves that the rest were never committed.
         """
         return (self._applied_term, self.core.last_applied) >= self._log_end_at_start
 
@@ -364,7 +366,7 @@ class Engine:
             self._wake()
 
     def wake(self) -> None:
-        """Schedule a round, because something that the last one waited for has arrived."""
+        """Schedule a round. Call this when something that the previous round waited for is ready."""
         self._wake()
 
     def _wake(self) -> None:
@@ -384,13 +386,15 @@ class Engine:
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._forwarding.queue:
-            # This round may begin the next sync at once. If that delayed step 5 again, a busy follower would lag.
+            # This round may begin the next sync at once. Do not let that sync delay applying again, or a busy follower
+            # would fall behind.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
         """Run the five steps. Step 5 runs at most once, and a follower may defer it during a sync (``ApplyDelay``).
 
-        A leader runs step 5 before step 2 if that entry may wait for its clients' next requests (``GroupCommit``).
+        If group commit is active, a leader applies (step 5) before it appends (step 2), so that its clients get their
+        responses and can add their next requests to the new entry (``GroupCommit``).
         """
         self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
         self._count_commits()  # step 1
@@ -401,7 +405,8 @@ class Engine:
             return
         self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
         if has_applied:
-            self._group_commit.note_responded()  # only now, because it counts the queued proposals
+            # Must follow ``update_leadership``, because it counts the queued proposals.
+            self._group_commit.note_responded()
         if self.transfer.transferee:
             self.transfer.advance(self.allowance_s)  # this can end the transfer
         if self.consensus.leading_term and not self.transfer.transferee:
@@ -506,7 +511,7 @@ class Engine:
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:
             self._note_full(error)
-            # The claims are not told: they still wait at their nodes, which submit them when tasks are ready.
+            # Reject only the proposals. The claims keep waiting at their nodes, which submit them when tasks are ready.
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))

@@ -1,7 +1,7 @@
 """Read log entries that have left memory back from their segments, in a thread.
 
-The engine and replication ask ``MemoryLog`` for entries. If these are only on disk, they go on without them, and this
-module wakes the engine when the entries are back in memory.
+The engine and replication ask ``MemoryLog`` for entries, and do not wait for entries that are only on disk. This module
+loads those entries, and wakes the engine when they are back in memory.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFull
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
 
-RETRY_S: Final = 0.1  # the delay after the process had no file descriptor left
+RETRY_S: Final = 0.1  # retry delay when the process has run out of file descriptors
 
 
 class LogReader:
-    """Serves the misses of ``wal.memory``, one at a time. Calls ``fail`` if an entry cannot be read."""
+    """Handles the cache misses of ``wal.memory``, one at a time. Calls ``fail`` if an entry cannot be read."""
 
     def __init__(
         self,

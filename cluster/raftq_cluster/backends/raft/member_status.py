@@ -4,8 +4,8 @@ The reports are the source of the members' status that operators see. A member t
 is shown as lost. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
 
 Each node must be able to report the problems of the whole cluster. So a report also has the member's own view: its
-leader, outage and warnings, and the members that it cannot reach. A member that reaches those relays their reports in its
-own. Relayed reports only inform operators; no decision of the node depends on them.
+leader, outage and warnings, and the members that it cannot reach. If member A cannot reach B, a member that reaches
+both relays B's report inside its own. Relayed reports only inform operators; no decision of the node depends on them.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,9 +29,11 @@ T = TypeVar("T")
 
 MAX_REPORT_AGE_S: Final = 3.0  # maximum age of a report on which a format upgrade may rely
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
-# The same for a disconnected member: long enough to ignore a brief reconnect, short enough to notice a crash soon.
+# A disconnected member counts as lost after this long without a report: long enough to ignore a brief reconnect, short
+# enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
-OUTAGE_TICKS: Final = 3  # a shorter outage is not reported: each start and each election has one
+# Shorter outages are not reported, because every start and every election causes one.
+OUTAGE_TICKS: Final = 3
 _MAX_TEXT: Final = 300  # text fields of a report are cut to this many characters
 
 
@@ -117,11 +119,13 @@ class MemberStatuses:
         self.is_full = self.disk_stalled = self.has_lost_commits = False
         self.storage = StorageUse()
         self.sync_times = SyncTimes()
-        self._outage_ticks = 0  # for how long this node has not served, although there was a leader
+        # Consecutive ticks in which this node could not serve, although there was a leader.
+        self._outage_ticks = 0
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
-        self._report_fields: dict[str, dict[str, Any]] = {}  # the same as received, for relaying
-        self._relayed_by: dict[str, dict[str, PeerStatus]] = {}  # the reports within each report
+        self._report_fields: dict[str, dict[str, Any]] = {}  # the raw reports, for relaying
+        # The reports that each peer has relayed.
+        self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
         self._disk_states: dict[str, _DiskState] = {}
         self._disk_changed_s: dict[str, float] = {}  # no item until the state has changed once
         self.on_report: Callable[[str, PeerStatus], None] = lambda _peer, _report: None
@@ -139,7 +143,8 @@ class MemberStatuses:
         self._engine.consensus.broadcast(self._status_update())
         known = self._reports.keys() | self._disk_states.keys()
         for id_ in known - {member.id for member in self._engine.members}:
-            if self.is_lost(id_):  # otherwise it may have joined, and this node's log lags
+            # Keep an unlisted node that still sends reports: it may have just joined, while this node's log lags.
+            if self.is_lost(id_):
                 self._forget(id_)
 
     def _has_any_leader(self) -> bool:
@@ -256,7 +261,7 @@ class MemberStatuses:
         """Return the seconds within which a majority of the voters completes a sync, according to their last syncs.
 
         If ``with_running`` is true, a sync in progress counts when it has already taken longer than the last one.
-        Voters without a recent report are left out. If no majority remains, the slowest of the rest decides.
+        Voters without a recent report are left out. If no majority remains, the slowest remaining voter's time is used.
         """
         since_s = self._monotonic() - LOST_DISCONNECTED_S
         known = {id_: one.sync_times for id_, one in self._reports.items() if one.at_s >= since_s}

@@ -84,7 +84,8 @@ TICK_S: Final = 1.0  # interval of the periodic checks and status reports
 LAGGING_S: Final = 60.0
 # A node that hears from its leader gets this much longer for a readiness probe, because it is probably only busy.
 BUSY_ALLOWANCE_S: Final = 0.5
-# How often a node that has found lost commits reports that before it stops. Its peers may have to reconnect first.
+# How many status reports a node sends between finding lost commits and stopping. It sends several, because its peers
+# may have to reconnect first.
 LAST_REPORTS: Final = 3
 
 
@@ -156,8 +157,8 @@ class RaftNode:
         self._set_up_snapshots(files, env)
 
     def _set_up_engine(self, files: NodeFiles, env: NodeEnvironment) -> None:
-        # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
-        # reaches it through methods of this class, and the monitor gets it afterwards.
+        # The engine depends on the snapshot sender and the clock monitor, and both depend on the engine. To break the
+        # cycle, the sender calls the engine through methods of this class, and the monitor gets it afterwards.
         self._runner = env.runner()
         wal = files.store.wal
         self._sender = SnapshotSender(
@@ -360,7 +361,8 @@ class RaftNode:
             self._readiness.start(is_ready=False)
         else:
             self._readiness.start(is_ready=True)
-        self._check_disk_space()  # the entries that were just replayed no longer count as growth
+        # Measure again, so that the replayed entries do not count as pending disk use.
+        self._check_disk_space()
         self._compactor.is_replaying = False
         self._is_started = True
 
@@ -432,7 +434,7 @@ class RaftNode:
             self.statuses.tick()
         if self.applier.index >= self._compactor.next_index:  # every few entries
             self._compactor.consider()
-        if len(self.engine.members) > 1:  # ``_has_peers``, without the call
+        if len(self.engine.members) > 1:  # ``_has_peers``, inlined for speed
             self.hash_check.applied()
         if self.engine.is_established_leader and self.applier.machine.is_behind():
             self._continue_due_work()
@@ -589,7 +591,8 @@ class RaftNode:
                 load = self.load()
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
                 has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
-                # If it waits for a snapshot, its own state says nothing about the size that would fit.
+                # Also help a follower that already waits for a snapshot, because the size of its old state does not
+                # tell how large a snapshot would fit.
                 if has_shrunk or progress.next < self._wal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
@@ -608,7 +611,7 @@ class RaftNode:
             self._on_lost_directory(error)
         self._compactor.tick(self._disk_free_bytes)
         self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
-        # Emptying sparse files frees more than it takes, so it may use half of the reserve of a full disk.
+        # Compacting sparse value files frees more space than it uses, so it may take up to half of the disk reserve.
         self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
         if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
@@ -660,6 +663,6 @@ class RaftNode:
         """Stop the node, because its writes would not survive a restart. A single node stays up to allow an export."""
         if self._has_peers():
             self.engine.fail(f"the data directory is gone: {error}")
-        elif self._disk_free_bytes:  # log only once: it is 0 from then on
+        elif self._disk_free_bytes:  # log only once: ``_disk_free_bytes`` is 0 from now on
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0

@@ -48,16 +48,18 @@ class NodeEnvironment:
     """
 
     files: Files = field(default_factory=DiskFiles)
-    runner: Callable[[], Runner] = system_runner  # makes what runs the disk syncs
+    runner: Callable[[], Runner] = system_runner  # creates the runner for disk syncs
     in_thread: InThread = asyncio.to_thread
     try_ports: Callable[[], Awaitable[None]] = _no_ports
     clock: LogClock = field(default_factory=LogClock)
     max_clock_skew_ms: int = MAX_SKEW_MS
     random: Random = field(default_factory=_random)
     monotonic: Callable[[], float] = time.monotonic
-    cpu_time: Callable[[], float] = time.thread_time  # of the event loop, in seconds
-    freezes: FreezeDetector = field(default_factory=FreezeDetector)  # its creator starts it
-    timing: Timing = field(default_factory=Timing)  # of elections and heartbeats
+    # CPU time of the event loop's thread, in seconds.
+    cpu_time: Callable[[], float] = time.thread_time
+    # The caller must start the detector.
+    freezes: FreezeDetector = field(default_factory=FreezeDetector)
+    timing: Timing = field(default_factory=Timing)  # election and heartbeat timeouts
     network: Network = field(default_factory=NullNetwork)
     # How a new node finds its cluster.
     plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple

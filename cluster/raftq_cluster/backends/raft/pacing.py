@@ -18,13 +18,14 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 
 STEP_S: Final = 0.005  # the resolution of the round timer
-# The longest time that a proposal waits for others. The wait is also limited to the time that the last entry took, but
-# on a slow disk that is longer than clients need to send their next request.
+# The longest time that group commit delays a proposal. The wait is also limited to the commit latency of the last
+# entry, but on a slow disk that is longer than clients need to send their next request.
 MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
 # too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
-MAX_BACKOFF_ENTRIES: Final = 63  # the longest backoff, counting the entry whose wait was useless
+# The most entries in one group commit backoff, including the entry whose wait gained nothing.
+MAX_BACKOFF_ENTRIES: Final = 63
 # With this many unapplied entries, applying is the bottleneck: a leader stops appending, a follower stops delaying.
 MAX_ENTRIES_AHEAD: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
@@ -33,9 +34,9 @@ APPLY_EVERY_S: Final = 0.01
 # The time between pipelined entries is ``MAX_WAIT_S``, plus this for each entry in flight. So a round trip of 80 ms has
 # about 11 entries. ``MAX_ENTRIES_AHEAD`` limits their number.
 SPACING_S: Final = 0.0005
-# If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
-# entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
-# A leader whose process was frozen does the same.
+# If proposals wait this long behind an uncommitted entry, workers could not renew their leases. The leader then
+# logs a ``NOOP``, as at the start of a term, and the state machine treats that as an outage (``tables/lease_grace``). A
+# leader whose process was frozen does the same.
 STALL_S: Final = 1.0
 
 
@@ -107,7 +108,7 @@ class GroupCommit:
         self._queued_at_wait_start = 0
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
         # The backoff, counted in entries: 1, 3, 7, ... The first of them is the entry whose wait was useless.
-        self._backoff = 0  # its last length; 0 after a useful wait
+        self._backoff = 0  # the length of the last backoff; 0 after a useful wait
         self._backoff_left = 0
 
     @property
@@ -116,7 +117,9 @@ class GroupCommit:
         return not self._backoff_left
 
     def note_responded(self) -> None:
-        """Expect a new proposal for each one that has just completed, for as long as the previous entry took.
+        """Record that clients have their responses, and expect one new proposal for each completed proposal.
+
+        The wait for them lasts as long as the previous entry took, up to ``MAX_WAIT_S``.
 
         First queue the proposals that have arrived so far, or they would be mistaken for the expected ones.
         """
@@ -173,16 +176,18 @@ class GroupCommit:
 class Pipeline:
     """Lets the leader append while earlier entries wait for its followers, and notices when commits stall.
 
-    The entries are spaced. Otherwise a burst would reach the limit of entries in flight, and later proposals would
-    wait for a whole round trip. On a fast network, the commit usually comes first, so entries stay large.
+    Pipelined entries are spaced out in time. Otherwise a burst would reach the limit of entries in flight, and later
+    proposals would wait for a whole round trip. On a fast network, the previous entry usually commits before that delay
+    ends, so entries stay large.
     """
 
     def __init__(self, monotonic: Callable[[], float], callback: Callable[[], None]) -> None:
         self._monotonic = monotonic
         self._timer = RoundTimer(asyncio.get_running_loop(), callback)
         self._appended_s = -inf
-        self._advanced_s = -inf  # the last commit, or the last append with nothing in flight
-        # Since when proposals, appended or not, follow an uncommitted entry.
+        # The time of the last commit, or of the last append with nothing in flight.
+        self._advanced_s = -inf
+        # Since when proposals have been waiting behind an uncommitted entry, in the queue or in the log.
         self._blocked_since_s = inf
         self._has_stalled = False
 
@@ -190,7 +195,8 @@ class Pipeline:
         """Return whether the next entry has to wait behind ``in_flight`` uncommitted ones."""
         now_s = self._monotonic()
         self._blocked_since_s = min(self._blocked_since_s, now_s)
-        # During a stall, the entry's time would expire leases that nobody could renew.
+        # Wait during a sync, and also during a stall: a new entry would advance the log time, and so expire leases that
+        # workers could not renew.
         if is_syncing or now_s - self._advanced_s > STALL_S / 2:
             return True
         left_s = self._appended_s + MAX_WAIT_S + in_flight * SPACING_S - now_s

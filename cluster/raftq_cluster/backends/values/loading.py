@@ -1,7 +1,7 @@
 """Replace references by bytes in everything that leaves the backend: outcomes, query results, exports and digests.
 
-If a value is damaged beyond repair, a claim leaves its task out, so that the other tasks are still delivered. Everything
-else fails with an error that names the task.
+If a value is damaged beyond repair, a claim leaves its task out, so that the other tasks are still delivered.
+Everything else fails with an error that names the task.
 """
 
 import asyncio
@@ -35,16 +35,20 @@ BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
 # The values of one sink's outcomes are taken from the page cache at once, up to this size.
 QUICK_BYTES: Final = 256 << 10
-# Reads at a time for outcomes and queries, above and up to ``LARGE_BYTES``. A read that waits has no value in memory.
+# The limits on concurrent reads for outcomes and queries: for reads above ``LARGE_BYTES``, and for smaller ones. They
+# bound memory use, because a waiting read has loaded nothing yet.
 MAX_LARGE_READS: Final = 2
 MAX_SMALL_READS: Final = 32
-MAX_WAIT_S: Final = 10.0  # until a read can begin
-# Responses to these outcomes show no values. As in a replay, their rows may lack them.
+MAX_WAIT_S: Final = 10.0  # the longest that a read waits for a free slot
+# The responses for these outcomes include no task values, so their values are not loaded from disk.
 _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 
 
 class ValueLoader:
-    """Loads values through ``reader``. ``on_omitted`` is called before a sink gets a claim that lacks a task."""
+    """Loads values through ``reader``.
+
+    ``on_omitted`` is called before a sink gets outcomes from which an unreadable task was left out.
+    """
 
     def __init__(self, reader: ValueSource, on_omitted: Callable[[], None]) -> None:
         self._reader = reader
@@ -54,7 +58,7 @@ class ValueLoader:
         self._late_sinks: dict[asyncio.Task[None], None] = {}
 
     async def _read_bounded(self, wanted: Sequence[Reference]) -> Loaded:
-        """Wait for a free slot, and return the values that can be read; none after ``MAX_WAIT_S`` without a slot."""
+        """Wait for a free slot, and return the values that can be read. Return no values if that wait times out."""
         wanted = list(dict.fromkeys(wanted))
         slots = self._large_reads if references.size_of(wanted) > LARGE_BYTES else self._small_reads
         try:
@@ -63,7 +67,7 @@ class ValueLoader:
         except TimeoutError:
             return {}
         try:
-            await asyncio.sleep(0)  # a read from the page cache does not yield to the event loop
+            await asyncio.sleep(0)  # yield here, because a read from the page cache never does
             return await self._reader.read(wanted)
         finally:
             slots.release()
@@ -106,7 +110,10 @@ class ValueLoader:
         call_sink(sink, index, references.replace_in_result(outcomes, loaded.__getitem__))
 
     def _without_unreadable(self, outcome: Outcome, loaded: Loaded) -> Outcome:
-        """Leave a task out of a claim only if a retry could not deliver it either."""
+        """Return the outcome without the claimed tasks whose values are damaged or no longer in use.
+
+        If any other value is missing, return ``outcome_unknown`` instead, because a retry may be able to read it.
+        """
         reader = self._reader
         missing = [one for one in references.in_result(outcome) if one[1] not in loaded]
         if isinstance(outcome, out.Claimed):
@@ -131,7 +138,7 @@ class ValueLoader:
         Raises:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
         """
-        # A listing collects its rows from the changing state.
+        # Also keep values that are stored later, because the state changes while a listing collects its rows.
         with self._reader.held(includes_future=True):
             result = await answer
             wanted = references.in_result(result) if self._reader.has_references() else []
@@ -168,9 +175,9 @@ class ValueLoader:
     ) -> AsyncGenerator[Sequence[Record], None]:
         """Yield the records of a snapshot with their values, each in a list of its own. Close it if you stop early.
 
-        An empty batch is passed on, because it lets the caller pause during a long search for the next record.
-        Only the files that exist at the start are kept until the end. The copy of a prefix reads the changing state, so
-        it fails with ``unavailable`` if a later file is deleted between two of its records.
+        An empty batch is passed on, because it lets the caller pause during a long search for the next record. Only the
+        value files that exist at the start are protected from deletion. The export of a prefix reads the live state, so
+        it fails with ``unavailable`` if it needs a newer file that is deleted meanwhile.
 
         Raises:
             BackendError: ``value_damaged``; ``unavailable``.
@@ -223,7 +230,8 @@ class ValueLoader:
             if self._reader.is_damaged(id_, stored):
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
-        if missing:  # the task has changed since, or there is no file descriptor, database or slot
+        # The failure is temporary: the task has changed, or the read got no file descriptor, connection or slot.
+        if missing:
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
 
 

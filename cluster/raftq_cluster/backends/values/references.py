@@ -15,7 +15,7 @@ from raftq_cluster.core.snapshots.snapshot import (
 )
 from raftq_cluster.core.stored_value import Stored, Value
 
-Reference: TypeAlias = tuple[str, Stored]  # with the id of its task or chunk
+Reference: TypeAlias = tuple[str, Stored]  # (id of the task or chunk, location of its value)
 Replace: TypeAlias = Callable[[Stored], Value]
 
 _VALUE: Final = TaskRow._fields.index("value")

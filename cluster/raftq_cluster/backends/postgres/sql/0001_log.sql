@@ -15,8 +15,8 @@ CREATE TABLE raftq.store (
 );
 INSERT INTO raftq.store VALUES (md5(gen_random_uuid()::text));
 
--- Nodes lock these rows, and never change them. Any role could take an advisory lock, and any role with USAGE on the
--- schema can hold a weak table lock. A row lock needs the UPDATE privilege.
+-- Nodes lock these rows, and never change them. Row locks need the UPDATE privilege, so other roles cannot block the
+-- nodes. In contrast, any role can take an advisory lock, and USAGE on the schema is enough for a weak table lock.
 CREATE TABLE raftq.lock (
     name text PRIMARY KEY
 );
@@ -25,7 +25,8 @@ INSERT INTO raftq.lock VALUES ('log'), ('snapshot');
 -- The entries, without gaps. The oldest are deleted once a snapshot covers them.
 CREATE TABLE raftq.log (
     index bigint PRIMARY KEY,
-    at bigint NOT NULL,                 -- ms since 1970, by the database's clock: a fast node clock would expire all leases
+    at bigint NOT NULL,                 -- ms since 1970, by the database's clock, because a node's fast clock
+                                        -- would expire all leases
     server text NOT NULL,               -- see the function "server"
     epoch bigint NOT NULL,              -- increases whenever "server" changes
     kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox,
@@ -43,7 +44,7 @@ ALTER TABLE raftq.log ALTER entry SET STORAGE EXTERNAL;  -- compressing costs mo
 CREATE TABLE raftq.snapshot (
     index bigint NOT NULL,
     part integer NOT NULL,
-    id uuid NOT NULL,                   -- of the entry
+    id uuid NOT NULL,                   -- the id of the entry at "index"
     format smallint NOT NULL,
     records bytea NOT NULL,
     PRIMARY KEY (index, part)
@@ -52,13 +53,13 @@ CREATE TABLE raftq.snapshot (
 -- Large values of tasks, and chunks of their journals, inboxes and streams. Rows never change.
 CREATE TABLE raftq.value (
     id bigint NOT NULL,                 -- random, so a lost commit's id is not used again
-    index bigint NOT NULL,              -- of the entry that has added the row
+    index bigint NOT NULL,              -- the log index of the entry that has added the row
     value bytea NOT NULL,
     PRIMARY KEY (id) INCLUDE (index)
 );
 ALTER TABLE raftq.value ALTER value SET STORAGE EXTERNAL;
 
--- The values that no state from a log index on refers to.
+-- The values that are no longer referenced from the log entry "index" on.
 CREATE TABLE raftq.unused_value (id bigint PRIMARY KEY, index bigint NOT NULL);
 CREATE INDEX ON raftq.unused_value (index);
 
@@ -116,13 +117,13 @@ CREATE UNLOGGED TABLE raftq.member (
     text text NOT NULL,
     version text NOT NULL,
     applied bigint NOT NULL,            -- log index
-    applied_id uuid NOT NULL,           -- of that entry
-    applied_hash text NOT NULL,         -- after that entry
+    applied_id uuid NOT NULL,           -- the id of that entry
+    applied_hash text NOT NULL,         -- the applied hash after that entry
     reads_format smallint NOT NULL,     -- the newest log format that it knows
     workers bytea NOT NULL,             -- its workers, as MessagePack
     warnings text[] NOT NULL,           -- its problems, which the other nodes report too
     max_stored_bytes bigint NOT NULL,   -- its limit, which applies on the other nodes too
-    needed_index bigint NOT NULL,       -- of the oldest state whose values it may still read
+    needed_index bigint NOT NULL,       -- the log index of the oldest state whose values it may still read
     seen_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);
@@ -174,7 +175,7 @@ BEGIN
     RETURN concat(v_system, '/', v_timeline, '/', 'raftq.log'::regclass::oid);
 END $$;
 
--- Raises an error while a dump is being restored. That adds the primary key and the triggers of a table after its rows.
+-- Raises an error while a dump is being restored. A restore adds a table's primary key and triggers last.
 CREATE FUNCTION raftq.check_restored() RETURNS void LANGUAGE plpgsql STABLE AS $$
 DECLARE
     v_table text;
@@ -192,7 +193,8 @@ BEGIN
     END IF;
 END $$;
 
--- Returns whether the table "log" is still the one of a server's identity. A restore replaces it under open sessions.
+-- Returns whether the table "log" still has the OID in a result of the function "server". A restore can replace the
+-- table while sessions stay open.
 CREATE FUNCTION raftq.has_same_table(server text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN coalesce(split_part(server, '/', 3) = 'raftq.log'::regclass::oid::text, false);
@@ -267,9 +269,9 @@ $$;
 -- Returns the next batch of the inbox, oldest first: up to "max_rows" rows, and about "max_bytes". Those are the rows
 -- committed since "seen", if it is given and they are few enough. Otherwise they are the rows with a key above
 -- "after_key" and up to "last_key". If there may be more, "next_last_key" is not NULL, and the two columns "next_…" are
--- the arguments for the next call. The result has at least one row, so that the caller always gets the current snapshot.
+-- the arguments for the next call. The result has at least one row, so the caller always gets the current snapshot.
 --
--- LIMIT does not count invisible rows, of which an open transaction can cause any number. So a table that is much larger
+-- LIMIT does not count invisible rows, and an open transaction can leave many of them. So a table that is much larger
 -- than a batch is scanned in windows of insertion time, until "max_ms" have passed. A window spans one second, or 1/128
 -- of its age if that is more; so 2,300 of them reach back to 1970.
 --
@@ -367,8 +369,8 @@ EXCEPTION WHEN lock_not_available THEN
 END $$;
 
 -- Deletes rows of the inbox, and returns the concatenated "segments" of those that were still there, or NULL if there
--- are none. A row with a reason is rejected instead. The caller has locked the log, so all nodes would wait with it:
--- a row that another transaction has locked is skipped, and a later sweep finds it again.
+-- are none. A row with a reason is rejected instead. A row that another transaction has locked is skipped, because the
+-- caller holds the lock of the log, and waiting would block all nodes. A later sweep finds the row again.
 CREATE FUNCTION raftq.take(keys bytea[], segments bytea[], reasons text[]) RETURNS bytea
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
@@ -620,7 +622,8 @@ BEGIN
         WHEN task->>'options_from' NOT IN ('stub', 'code') THEN 'options_from is record, stub or code'
         WHEN (task->'attempt')::integer < 0 THEN 'attempt is 0 or more'
     END;
-    -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects \u0000.
+    -- Reject lone surrogates, which the type json accepts but clients cannot read. A cast to jsonb detects them. That
+    -- cast also rejects \u0000, which is therefore replaced first.
     IF strpos(lower(json_text), E'\\ud') > 0 THEN
         BEGIN
             PERFORM replace(json_text, E'\\u0000', E'\\u0001')::jsonb;
@@ -651,7 +654,8 @@ BEGIN
     IF strpos(queue, '/raftq-schedules') > 0 THEN
         RAISE EXCEPTION 'raftq: queue % is reserved for schedules', queue USING ERRCODE = 'invalid_parameter_value';
     END IF;
-    -- What workers trust needs "change". The node checks that again, but by then the caller has committed.
+    -- Finished jobs, and header fields that workers trust, need the permission "change". The node checks that again,
+    -- but by then the caller has committed.
     IF NOT v_may_change AND (
         queue LIKE '%/done/gc=0'
         OR job_header ?| ARRAY['fork_of', 'incompatible_since', 'progress', 'runs', 'successor', 'validated']
@@ -730,7 +734,7 @@ BEGIN
         delay_ms, convert_to(value::text, 'UTF8'), value::text, job_header, wake);
 END $$;
 
--- The same with a value of bytes.
+-- Like "insert", but the value is a byte string.
 CREATE FUNCTION raftq.insert_bytes(
     queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',

@@ -5,8 +5,8 @@ voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node campaig
 ``clock_offsets`` decides which clocks are off.
 
 A node starts its log time at its own wall clock, which may be wrong. If it became the leader with that time, leases and
-idempotency keys could expire early. So it first takes the log time of any peer whose log time is *established*: that
-peer has been the leader, or has taken its log time from a node that has.
+idempotency keys could expire early. So it first adopts the log time of any peer whose log time is *established*. That
+means that the peer has been the leader, or has itself adopted an established log time.
 """
 
 import logging
@@ -41,7 +41,8 @@ MAX_ROUND_TRIP_S: Final = 0.4
 class ClockMonitor:
     """Watches the clocks for node ``me``.
 
-    Set ``engine`` before you call any method. It is no argument, because the engine is built with ``may_lead``.
+    Set ``engine`` before you call any method. The constructor cannot take it, because building the engine requires this
+    object's ``may_lead``.
     """
 
     engine: Engine
@@ -88,7 +89,7 @@ class ClockMonitor:
         return {**self._offsets.status_fields(self._now()), "established": self._is_established}
 
     def on_status(self, peer: str, fields: object) -> bool:
-        """Record the clock fields of a member's status report. Return True for its first, which needs a reply."""
+        """Record the clock fields of a member's report. Return True for its first report, which needs a reply."""
         is_first = self._offsets.on_status(peer, fields, self._now())
         self._note_leader()
         is_leader = peer == self.engine.consensus.leader

@@ -23,7 +23,8 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
 MAX_ROUND_TRIP_US: Final = 10_000_000
-ROUND_TRIP_SAMPLES: Final = 5  # the shortest counts, because the others may have waited in a queue
+# The shortest sample is used, because the others may include queueing delay.
+ROUND_TRIP_SAMPLES: Final = 5
 MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
 _US_PER_S: Final = 1_000_000
 
@@ -49,7 +50,7 @@ class RemoteClock(NamedTuple):
     log_ahead_us: int  # its log time minus our monotonic clock
     uncertainty_us: int
     is_established: bool  # whether its log time comes from a leader; see ``clock_monitor``
-    round_trips_us: tuple[int, ...]  # of the last readings, newest first
+    round_trips_us: tuple[int, ...]  # the round-trip times of the last readings, newest first
 
 
 class _Offset(NamedTuple):
@@ -150,7 +151,7 @@ class ClockOffsets:
     def quorum_round_trip_s(self, voters: Collection[str]) -> float:
         """Return the round-trip time within which this node reaches a majority, even if its nearest peer fails."""
         samples = [self._readings[id_].round_trips_us for id_ in voters if id_ in self._readings]
-        # A single sample is often from a process that was busy starting.
+        # Ignore peers with only one sample, which is often inflated because the process was still starting.
         trips_us = sorted(min(trips) for trips in samples if len(trips) > 1)
         return max(trips_us[: majority_of(len(voters))], default=0) / _US_PER_S
 

@@ -41,7 +41,8 @@ from raftq_cluster.core.snapshots.digest import IncrementalDigest
 
 _log: Final = logging.getLogger(__name__)
 
-# The most digests calculated at the same time; a further one is skipped. Each keeps copies of rows that change.
+# The most digests that are calculated at once; further requests are skipped. Each calculation uses memory for copies of
+# the rows that change meanwhile.
 MAX_RUNNING: Final = 2
 MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
 # No digest is calculated for an entry that is older than this in log time, because such an entry is being replayed.
@@ -216,7 +217,10 @@ class DigestCheck:
             self._engine.send(peer, StateDigest(index, ""))
 
     def _decide(self, index: int, comparison: _Comparison, *, is_final: bool) -> None:
-        """Compare differing digests, and stop this node if it has diverged. With ``is_final``, wait for no more."""
+        """Compare differing digests, and stop this node if it has diverged.
+
+        With ``is_final``, decide without waiting for missing digests.
+        """
         digests = comparison.digests
         if comparison.is_decided or self._me not in digests or len(set(digests.values())) == 1:
             return

@@ -31,8 +31,8 @@ SEND_S: Final = 0.1  # the shortest interval at which this node sends its hash
 SEND_IDLE_S: Final = 1.0  # the interval while no entries are applied
 # How long an inquiry waits for missing responses, and the shortest time between the starts of two inquiries.
 INQUIRY_S: Final = 1.0
-# The wait while a missing voter is connected. It is longer, because without a majority the leader's hash wins, and a
-# healthy node would stop if the leader has diverged.
+# How long an inquiry waits for a voter that is connected but has not replied. It is worth waiting longer: without a
+# majority the leader's hash wins, so a healthy node would stop if the leader has diverged.
 SLOW_VOTER_S: Final = 5.0
 
 

@@ -21,7 +21,7 @@ MAX_VOTERS: Final = 7
 class ChangeRefused(NamedTuple):
     """Why a membership change is not allowed. ``code`` is one of ``raftq.wire.codes``.
 
-    The code ``unavailable`` always means "try again". ``is_retryable`` says the same of a refusal with another code.
+    A refusal with the code ``unavailable`` can always be retried. ``is_retryable`` marks other refusals that can.
     """
 
     code: str

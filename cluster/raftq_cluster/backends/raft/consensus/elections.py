@@ -51,7 +51,7 @@ MAX_PRE_VOTE_RETRY_S: Final = 0.25
 # A node waits for the votes of others this many times as long as its own vote took to reach the disk. A voter may have
 # to finish another sync before it can store its vote.
 VOTE_WAIT_FACTOR: Final = 3
-# The limit of that wait, so that a disk that has stalled for minutes does not delay the next election by minutes.
+# The longest wait for votes, so that a disk that has stalled for minutes does not delay the next election by minutes.
 MAX_VOTE_WAIT_S: Final = 15.0
 
 
@@ -88,7 +88,7 @@ class Elections:
         self._vote_wait = (0, 0.0)  # the term of that vote, and until when to await the other votes
         # Messages that wait until the vote is on disk: (peer, message, term in which the message is valid).
         self.unsent: list[tuple[str, Message, int]] = []
-        self.count = 0  # elections that this node stood for
+        self.count = 0  # how many elections this node has started
 
     def set_voters(self, voters: Iterable[str]) -> None:
         """Set the voters of the current member list."""
@@ -206,7 +206,7 @@ class Elections:
             self._schedule_early_election(core)
 
     def _schedule_early_election(self, core: RaftCore, after_s: float = 0.0) -> None:
-        """Campaign as soon as after the loss of a leader, unless the timer expires that soon anyway."""
+        """Shorten the election timer to the delay used after losing a leader, unless it expires that soon anyway."""
         if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S + after_s:
             core.set_election_timer(self.leader_loss_delay_s() + after_s)
 
@@ -217,7 +217,7 @@ class Elections:
         if is_leader_alive and not request.is_forced:
             return
         if core.role == CANDIDATE and request.term == core.term:
-            # The votes may be split. This node would not hear of it, because a refused vote gets no reply.
+            # Retry early in case the vote is split. This node cannot detect that, because a refused vote gets no reply.
             self._schedule_early_election(core, after_s=2 * core.round_trip_s)
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 

@@ -39,7 +39,7 @@ class Environment:
     timing: Timing = field(default_factory=Timing)
     # Whether this node may campaign. It may not if its clock is off.
     may_lead: Callable[[], bool] = _always_may_lead
-    # Whether this node, as a follower, takes entries of this size. It does not if it must save its disk space.
+    # Whether this node, as a follower, accepts entries of this size. It refuses them when it is low on disk space.
     may_append: Callable[[int], bool] = _always_may_append
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with

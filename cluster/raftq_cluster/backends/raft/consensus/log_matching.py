@@ -62,7 +62,7 @@ def _check_committed(log: MemoryLog, index: int, append: AppendEntries) -> None:
     """Compare the terms of a committed entry. If they are equal, so are all entries up to there (Raft, 5.3)."""
     offset = index - append.prev_index
     term = append.rows[offset - 1][0] if offset else append.prev_term
-    # Of a compacted entry, only an upper bound of the term is known.
+    # For a compacted entry, the term of the log's base is only an upper bound.
     if term > log.base_term if index < log.base_index else term != log.term_at(index):
         raise LostCommitsError(
             f"the leader of term {append.term} lacks entry {index}, which this node has committed"

@@ -59,7 +59,8 @@ class Consensus:
         self._monotonic = environment.monotonic
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
-        self.lacks_disk_space = False  # whether it dropped the leader's last entries for that
+        # True if the leader's last entries were dropped for lack of disk space.
+        self.lacks_disk_space = False
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -77,10 +78,11 @@ class Consensus:
         self._connected: set[str] = set()  # the peers to which this node can send
         self.voters = [member.id for member in log.members if member.voter]
         self.is_alone = self.voters == [me]  # whether this node is the only voter
-        # As the leader.
+        # Leader state.
         self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
         self._is_heartbeat_due = False
-        self.needs_round = False  # set by ``_on_ack``, and by the engine, which also clears it
+        # Asks the engine for another round; set by ``_on_ack`` and by the engine, which also clears it.
+        self.needs_round = False
         # As a follower of the leader of ``_following_term``. An entry is first verified to match that leader's log,
         # then reaches the disk, and only then is acked. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
@@ -88,7 +90,8 @@ class Consensus:
         self._verified = 0  # the log matches the leader's up to this index
         self._acked = 0  # the last match index that was sent to the leader
         self._last_append: AppendEntries | None = None  # the last accepted message of this term
-        self._is_ack_owed = False  # whether to acknowledge once all is on disk, even if not new
+        # Whether to send an ack once all entries are on disk, even if the match index is unchanged.
+        self._is_ack_owed = False
         self._acked_read_round = 0  # the read round of the last HeartbeatAck
         # The highest index that is committed and verified. ``core.commit_index`` follows it as the disk catches up.
         self._verified_commit = 0
@@ -135,7 +138,7 @@ class Consensus:
 
     @property
     def needs_peer_acks(self) -> bool:
-        """Whether this leader can commit nothing more until a peer acknowledges, however far its own disk is."""
+        """Whether this leader needs a peer's acknowledgement to commit more, regardless of its own durable index."""
         is_leading_peers = bool(self.leading_term) and not self.is_alone
         return is_leading_peers and not self.replication.any_match_above(self.core.commit_index)
 
@@ -200,7 +203,8 @@ class Consensus:
     def tick(self) -> None:
         """Advance the commit index, and run the core's timers (election, heartbeat, step-down) if one is due."""
         core = self.core
-        core.raise_commit(self._verified_commit)  # more of it may be on disk by now
+        # More of the committed entries may be on disk by now.
+        core.raise_commit(self._verified_commit)
         if self.leading_term and core.is_leader and core.commit_index < self._log.durable_index:
             self._advance_commit()
         if core.due_in_s() <= 0:
@@ -316,7 +320,7 @@ class Consensus:
         self.core.set_election_timer(self.elections.leader_loss_delay_s())
 
     def on_slow_frame(self, peer: str) -> None:
-        """Treat a frame that is still arriving like the heartbeats or replies that are queued behind it."""
+        """Count a partly received frame as a sign of life, because heartbeats and replies are queued behind it."""
         core = self.core
         if self._is_current_reply(peer, core.term):
             self._on_heartbeat_ack(peer, HeartbeatAck(core.term, 0))
@@ -374,13 +378,14 @@ class Consensus:
         elif rows:
             self.lacks_disk_space = not self._try_reserve(rows)
             if self.lacks_disk_space:
-                # After an acknowledgement, the leader would send them again at once, and so in a busy loop.
+                # Send no acknowledgement. It would make the leader resend the entries at once, in a busy loop.
                 rows, verified, append = (), 0, append._replace(wants_ack=False)
         if leader in self._connected:
             core.receive_append(leader, append.term, prev_index, rows)
             self._leader_seen_s = self._monotonic()
         else:
-            # This is no sign of life: after a kill, the kernel still sends what the process has written.
+            # The connection to the leader is down, so do not restart the election timer. The leader may be dead: its
+            # kernel still sends buffered messages after the process is killed.
             due_in_s = core.due_in_s()
             core.receive_append(leader, append.term, prev_index, rows)
             core.set_election_timer(due_in_s)
@@ -419,8 +424,8 @@ class Consensus:
     ) -> None:
         """Reject the append if ``retry_from`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
         self._verified = max(self._verified, verified)
-        # While entries or the term wait for the disk, so does the AppendAck. The leader would consider this node
-        # unresponsive.
+        # The AppendAck is delayed until the entries and the term are on disk. Without another reply meanwhile, the
+        # leader would consider this node unresponsive.
         awaits_disk = self._verified > self._log.durable_index or not self._log.vote_is_durable
         is_heartbeat = append.wants_ack and not append.rows
         if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):

@@ -73,8 +73,8 @@ class RaftCore:
         self.role: str = FOLLOWER
         self.is_leader = False
         self.term = 0
-        self.leader = ""  # of this term; "" if none is known
-        self.noop_index = 0  # of the no-op that began this node's latest leadership
+        self.leader = ""  # the leader of this term; "" if none is known
+        self.noop_index = 0  # the index of the no-op that began this node's latest leadership
         install_clock(self._monotonic)
         self._syncobj = PatchedSyncObj(node_id, callbacks, log, timing, self._election_timeout_s)
         self._syncobj.observe(self._copy_fields)

@@ -34,12 +34,13 @@ class _ReadRequest(NamedTuple):
 
 class _Round(NamedTuple):
     number: int
-    commit: int  # the leader's commit index when the round began: their read index
+    # The leader's commit index when the round began, which is the read index of these requests.
+    commit: int
     requests: list[_ReadRequest]
 
 
 class _AskedReads(NamedTuple):
-    number: int  # of their request
+    number: int  # the number of the request that covers these reads
     reads: list[asyncio.Future[None]]
 
 
@@ -60,9 +61,9 @@ class ReadIndex:
         self._new_reads: list[asyncio.Future[None]] = []
         self._asked: list[_AskedReads] = []  # oldest first
         self._applying: list[_ConfirmedReads] = []
-        self._last_number = 0  # of this node's last request
+        self._last_number = 0  # the number of this node's last request
         self._asked_s = 0.0  # when a request was last sent to a leader
-        # As the leader.
+        # Leader state.
         self.round = 0  # the last round begun in this leadership
         self._requests: list[_ReadRequest] = []  # for the next round
         self._rounds: list[_Round] = []  # not confirmed yet, oldest first

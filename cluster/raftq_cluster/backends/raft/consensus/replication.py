@@ -136,7 +136,7 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        # Right after a snapshot was delivered, ``match`` is still the old one.
+        # Use ``next`` if ``match`` is below the log's base, as it is right after a snapshot was delivered.
         needed = [
             one.match + 1 if one.match >= base else one.next for one in live if one.next > base
         ]
@@ -241,12 +241,13 @@ class Replication:
     ) -> None:
         """Send as many entries as the window allows. If none are sent and a heartbeat is due, send the heartbeat."""
         log = self._log
-        if progress.state == SNAPSHOT:  # no longer needed, because the log has entry ``next``
+        # No snapshot is needed any more, because the log has entry ``next``.
+        if progress.state == SNAPSHOT:
             progress.state = PROBE
         while progress.next <= log.memory.last_index and self._is_window_open(progress):
             rows, size = self._next_batch(progress.next)
             if not rows:
-                break  # they are being read from disk, and another round follows
+                break  # the entries are being read from disk; a later round sends them
             if not self._send_append(peer, progress, leader_state, rows, wants_ack=True):
                 return
             progress.next += len(rows)
@@ -282,7 +283,7 @@ class Replication:
         return True
 
     def _next_batch(self, start: int) -> tuple[tuple[LogRow, ...], int]:
-        """Return the entries for one message, from ``start`` on, and their size. None if ``start`` is paged out."""
+        """Return the entries for one message, from ``start`` on, and their size. Empty if ``start`` is paged out."""
         entries = self._log.memory.entries(start, start + MAX_APPEND_ENTRIES)
         size = 0
         for count, (_term, command) in enumerate(entries):

@@ -196,7 +196,8 @@ class ClusterAdmin:
         if not (member.voter or member.is_joining):
             await self._membership.request_change("promote", replacement)
         if not await self._wait_until(lambda: self._is_voter(replacement), REPLACE_S):
-            self._check_voter_limit(replacement, change.id)  # it may have been reached meanwhile
+            # The voter limit may have been reached while this call waited.
+            self._check_voter_limit(replacement, change.id)
             raise RpcError(
                 "unavailable",
                 f"node {replacement} is a member and still catching up, so node {change.id} was not removed yet:"

@@ -140,7 +140,7 @@ class Bootstrap:
         # If the list gives this node a different address, query that address as the other nodes do. Otherwise this node
         # would form a cluster in which they cannot reach it.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
-        # Node id -> data_dir_id of the nodes that need not be asked: at most this one.
+        # Node id -> data_dir_id of the nodes that need not be asked. Only this node can be in it.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
         while True:
             responses = await self._ask_all(
@@ -185,9 +185,8 @@ class Bootstrap:
         self, responses: list[FormedNode], plan: InitialCluster
     ) -> BootstrapResult:
         """Adopt the member list of a cluster that has formed already, or join the cluster if it lacks this node."""
-        for (
-            response
-        ) in responses:  # any of these nodes may be the only one that knows of an obstacle
+        # Check every response, because only one of the nodes may know that this node must not join.
+        for response in responses:
             self._check_may_enter(response)
         return self._list_with_this_node(responses[0]) or await self._join(plan.join)
 
@@ -288,7 +287,7 @@ class Bootstrap:
     # --- responses ------------------------------------------------------------------------------
 
     async def handle_request(self, peer: PeerIdentity, data: bytes) -> bytes:
-        """Response another node's request while this node has no cluster. Raises ``PeerError`` if it is malformed."""
+        """Answer another node's request while this node has no cluster. Raises ``PeerError`` if it is malformed."""
         request = decode_request(data)
         if isinstance(request, IdentifyRequest):
             initial = dict(self._plan.addresses) if isinstance(self._plan, InitialCluster) else {}

@@ -161,7 +161,8 @@ class MembershipChanges:
 
         If ``member.is_joining`` is set, the leader promotes the node once it has caught up.
         """
-        if self._engine.is_banned(member.id):  # shards share a CA, so its certificate is valid here
+        # A ban from any shard applies, because shards share a CA and the node's certificate is valid here too.
+        if self._engine.is_banned(member.id):
             raise RpcError("change_refused", f"node {member.id} is banned from all shards")
         request = ChangeRequest(
             what="add",

@@ -65,13 +65,14 @@ class PeerDiscovery:
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}  # by node id
         self._uses_hints = False  # whether hints override the log's addresses
-        # What the searches have found. Each counts only while it is newer than the last list in the log.
+        # The member lists that searches have found. Each is used only while it is newer than the last list in the log.
         self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
         """The newest committed list that a member has reported; at first, the list with which this node started."""
         self.uncommitted_members = NO_CONFIGURATION
         """All members of the lists that were reported as not committed, with the log index of the newest such list.
 
-        They are from the last search that found any. One of them may be the only node that can win an election.
+        They come from the last search that found such a list. This node must accept them as peers, because one of them
+        may be the only node that can win an election.
         """
 
     def addresses(self, members: Members) -> dict[str, str]:

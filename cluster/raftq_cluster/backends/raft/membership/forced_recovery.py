@@ -63,7 +63,7 @@ def read_survivor(
 
     Uncommitted entries are applied too, because a write may have been acknowledged before this node learned of the
     commit. With ``recovery``, the replay continues past poison entries, and ``recovery`` records what it has left out.
-    Without, ``listener`` gets the events of the entries.
+    Without ``recovery``, ``listener`` gets the events of the entries.
 
     Raises:
         StartError: the directory is in use, damaged, or not that of a member, or its log has an unexpected poison
@@ -108,7 +108,7 @@ def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
 def entries_to_replay(
     commands: Iterable[tuple[int, bytes]], state: Applier
 ) -> Iterator[PoisonEntry]:
-    """Yield the entries with operations for the caller to apply to ``state.machine``, and apply all others."""
+    """Yield the entries that contain operations, for the caller to apply. Apply all other entries to ``state``."""
     for index, command in commands:
         if command[0] == PROPOSALS:
             now_ms, seed, _, segments = state.decode(command)

@@ -1,4 +1,4 @@
-"""Response nodes that are not members: which cluster this is, and whether they can join.
+"""Answer nodes that are not members: tell them which cluster this is, and whether they can join.
 
 This is the server side of the requests that ``bootstrap`` sends.
 """

@@ -70,9 +70,10 @@ class Applier:
         self.machine = machine
         self.index = index
         self.members = members
-        # Applied by this process; one that changes several tasks counts for each.
+        # The number of operations that this process has applied. An operation counts once for each task that it
+        # changes.
         self.operations = 0
-        self.cpu_s = 0.0  # the CPU time of applying them, which the engine measures
+        self.cpu_s = 0.0  # CPU time spent applying entries, measured by the engine
         self.cpu_time: Callable[[], float] = time.thread_time  # the node sets its own clock
         self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
         self._command_crc = 0  # the CRC-32 of the command that is being applied
@@ -124,7 +125,7 @@ class Applier:
     def replace(self, machine: Machine, index: int, members: tuple[Member, ...]) -> None:
         """Replace the state with that of a snapshot, and notify the listener of all claimable tasks."""
         self.machine, self.index, self.members = machine, index, members
-        self._appended.clear()  # entries covered by the snapshot would never be removed
+        self._appended.clear()  # otherwise the cached entries that the snapshot covers would leak
         self._chains_from = index
         self._record_chain()
         if self._event_listener is not None:
@@ -206,7 +207,7 @@ class Applier:
             self.poison = PoisonEntryError(index, error)
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
             raise self.poison from error
-        # First, because clients are waiting for them.
+        # Call the sinks before hashing the entry, because clients are waiting.
         _call_sinks(self.call_sink, local, index, applied.outcomes)
         self.operations += max(sum(map(len, segments)), len(applied.events))
         try:

@@ -47,7 +47,8 @@ _log: Final = logging.getLogger(__name__)
 
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
-# A proposal of this size can block a slow link for long enough to cause an outage. Its retry would do so again.
+# A proposal above this size can block a slow link long enough to cause an outage. That outage does not fail the
+# proposal, because its retry would block the link again.
 LARGE_BYTES: Final = 256 << 10
 _BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
@@ -74,7 +75,8 @@ class ProposalForwarding:
         # Used only while this node is the leader. ``update_leadership`` empties both when the leadership changes.
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
-        self._leading_term = 0  # the term to which they belong; 0 on a non-leader
+        # The term of ``queue`` and ``_forwarded_proposals``; 0 on a non-leader.
+        self._leading_term = 0
         self._last_expiry_check_s = 0.0
         applier.set_proposal_lookup(self._pop_proposal)
         self.handlers: Final[dict[type[Any], Callable[[str, Any], None]]] = {
@@ -185,8 +187,8 @@ class ProposalForwarding:
     def expire(self, allowance_s: int, outage: str) -> None:
         """Fail the proposals that have waited for ``WAIT_S`` plus ``allowance_s``, or all of them during an outage.
 
-        Those that no leader has fail with ``unavailable``, the others with ``outcome_unknown``. Large ones outlast an
-        outage while the leader is alive.
+        Unsent proposals fail with ``unavailable``, and sent proposals with ``outcome_unknown``. While the leader is
+        alive, an outage does not fail sent proposals above ``LARGE_BYTES``.
         """
         now_s, local = self._monotonic(), self._local_proposals
         if self.is_idle or now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:

@@ -29,14 +29,14 @@ from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 
-# The most operations in one entry. Applying and responding to one takes 4 to 7 us, so an entry blocks the loop for 1 to
-# 2 ms.
+# The most operations in one entry. Applying an operation and responding takes 4 to 7 us, so an entry blocks the event
+# loop for 1 to 2 ms.
 MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
 # single larger operation gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 1 << 20
-# The largest operation: a little more than the largest request body. Only another shard gets such an operation in one
-# piece; the log gets its parts (``backends/uploads``).
+# The size limit of an operation: a little more than the largest request body. Such an operation is sent in one piece
+# only to another shard. It enters the log in parts (``backends/uploads``).
 MAX_OPERATION_BYTES: Final = 70 << 20
 # The most bytes of a node's own proposals, waiting and sent together; also the limit of the leader's queue. This is a
 # last resort, because callers have their own limits.
@@ -165,7 +165,7 @@ class JoiningSink:
             self._sink(self._index, [outcome for part in self._parts for outcome in part])
 
 
-# --- pending proposals: ----- in the leader's queue, at their own node, and forwarded -----------
+# --- pending proposals: in the leader's queue, at their own node, and forwarded ---------------
 
 
 class ProposalQueue:
@@ -254,8 +254,8 @@ class LocalProposals:
     def take_for_sending(self, term: int, max_bytes: int) -> list[Proposal]:
         """Mark waiting proposals of up to ``max_bytes`` bytes as sent in ``term``, and return them in order.
 
-        Returns none while proposals sent in an earlier term are pending, because later proposals must not overtake
-        them.
+        The result is empty while proposals sent in an earlier term are pending, because later proposals must not
+        overtake them.
         """
         taken: list[Proposal] = []
         # The first sent proposal is the oldest, so it has the lowest term.
@@ -285,14 +285,14 @@ class LocalProposals:
         return proposal
 
     def requeue_before_term(self, before_term: int) -> None:
-        """Make the proposals sent before this term wait again, because they can no longer be applied."""
+        """Requeue the proposals that were sent before this term, because they can no longer be applied."""
         if not self._sent or next(iter(self._sent.values())).sent_term >= before_term:
             return  # the oldest proposal has the lowest term
         lost = [proposal for proposal in self._sent.values() if proposal.sent_term < before_term]
         self._requeue(lost)
 
     def take_back_unsent(self, proposals: Sequence[Proposal]) -> None:
-        """Make proposals wait again that were marked as sent, but neither left this node nor entered its log."""
+        """Requeue proposals that were marked as sent, but neither left this node nor entered its log."""
         self._requeue([proposal for proposal in proposals if proposal.number in self._sent])
 
     def _requeue(self, proposals: Sequence[Proposal]) -> None:
@@ -309,7 +309,10 @@ class LocalProposals:
         )
 
     def expire_sent(self, cutoff_s: float, max_bytes: int = MAX_PENDING_BYTES) -> list[Proposal]:
-        """Remove and return the sent proposals of up to ``max_bytes`` submitted by ``cutoff_s``. They may be in a log."""
+        """Remove and return the sent proposals that were submitted by ``cutoff_s``. They may be in a log.
+
+        Proposals larger than ``max_bytes`` are kept.
+        """
         overdue = [proposal for proposal in self._sent.values() if proposal.submitted_s <= cutoff_s]
         return self._remove([proposal for proposal in overdue if len(proposal.data) <= max_bytes])
 

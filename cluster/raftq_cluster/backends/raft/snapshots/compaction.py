@@ -34,26 +34,27 @@ _log: Final = logging.getLogger(__name__)
 
 # A snapshot is due after this many entries, however small, because each takes about 200 extra bytes of memory.
 MAX_ENTRIES_BETWEEN: Final = 200_000
-# For the same reason, no more entries than this are kept for a lagging follower.
+# The most entries that are kept for a lagging follower, which also bounds memory use.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# Small operations replay slowly for their size. So a snapshot is also due when the entries since the last one took this
-# long to apply, and this multiple of the time for writing that one (``scripts/bench restart``). Both are CPU time, so
-# that a busy or suspended machine does not change the number of snapshots.
+# Small operations replay slowly for their size. So a snapshot is also due when applying the entries since the last
+# snapshot took at least ``REPLAY_S``, and ``REPLAY_RATIO`` times as long as writing that snapshot
+# (``scripts/bench restart``). Both are CPU times, so a busy or suspended machine takes no extra snapshots.
 REPLAY_S: Final = 1.0
 REPLAY_RATIO: Final = 4
-# For estimating that time if this process has not written the last snapshot itself.
+# The assumed write speed, for estimating the cost of a snapshot that this process did not write itself.
 WRITE_BYTES_PER_S: Final = 100 << 20
 # A stopping node takes a snapshot if writing it is this much quicker than the replay that it saves.
 MIN_SAVED_S: Final = 0.5
-# A small state need not wait that long. Its snapshot is cheap after this many operations, plus some for each task, each
-# idempotency key and their bytes in memory. It then takes a few percent of their CPU time (``scripts/bench restart``).
+# A small state gets snapshots more often. A snapshot counts as cheap after ``MIN_CHEAP_OPERATIONS`` operations, plus
+# more in proportion to the number of tasks and idempotency keys and to their size in memory. It then costs a few
+# percent of the CPU time of these operations (``scripts/bench restart``).
 MIN_CHEAP_OPERATIONS: Final = 10_000
 CHEAP_OPERATIONS_PER_RECORD: Final = 4
 CHEAP_BYTES_PER_OPERATION: Final = 400
-# A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
-# of it, but not beyond the size of those values.
+# A snapshot that references values on disk is small, but takes as much CPU time as one that contains them. So the log
+# may grow to this multiple of the snapshot's size, but not beyond the size of those values.
 MAX_LOG_RATIO: Final = 8
-# A snapshot is due when it might free one part in this many of the value files.
+# A snapshot is due when it might free 1/RECLAIM_RATIO of the bytes in value files.
 RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
@@ -69,10 +70,10 @@ RETRY_S: Final = 30.0
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
-# Finishing a task adds the idempotency keys of a claim and a modify to the last and the next snapshot, long before its
-# value file can be deleted. So each task reserves this much disk space, up to the limit of all keys.
+# The disk space that each task reserves so that it can be finished, up to ``MAX_KEY_BYTES`` for all tasks. Finishing a
+# task adds two idempotency keys (claim and modify) to two snapshots, long before its value file can be deleted.
 DRAIN_BYTES: Final = 400
-# A snapshot that is estimated at this size or more corrects later estimates. A smaller one says little about them.
+# Only snapshots with at least this estimated size calibrate later estimates. Smaller ones are not representative.
 MIN_CALIBRATION_BYTES: Final = 1 << 20
 
 
@@ -90,14 +91,14 @@ class CompactionLimits(NamedTuple):
     Some entries are kept after a snapshot, so that a follower that was briefly offline can catch up from the log.
     """
 
-    min_bytes_between: int = 32 << 20  # the size of the log that makes a snapshot due, at the least
+    min_bytes_between: int = 32 << 20  # the minimum log size that triggers a snapshot
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
     bytes_kept: int = 8 << 20  # limit on the size of those entries
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
-    # Unless the disk is nearly full, that limit is at least this multiple of the state's size. A follower that is
-    # faster than the writes needs less log than that during a transfer, so the transfer never has to start over.
+    # Unless the disk is nearly full, ``bytes_lagging`` is raised to this multiple of the state's size. If a follower
+    # receives a snapshot faster than clients write, the log grows by less than that, so the transfer never restarts.
     lagging_ratio: int = 2
-    # The least log between two snapshots on a nearly full disk. Less would not free a whole segment.
+    # The minimum log size between two snapshots on a nearly full disk. A smaller log would not free a whole segment.
     min_early_bytes: int = 16 << 20
     # New tasks are refused when less space is left for them. Below twice this value the disk is nearly full, so that
     # an early snapshot can free space before any task is refused.
@@ -140,7 +141,7 @@ class Compactor:
         self._last_bytes = last_bytes  # the size of its file
         self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
         self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
-        # The size of the entries that it covers and that are still in the log.
+        # The size of the entries that the last snapshot covers and that are still in the log.
         log = store.wal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
         self._estimate_factor = 1.0  # real size / estimated size; see ``MIN_CALIBRATION_BYTES``
@@ -149,10 +150,10 @@ class Compactor:
         self.next_index = self._last_index + CONSIDER_EVERY
         """Call :meth:`consider` once this entry is applied. A call for every entry would cost 5 % of the CPU time."""
         self.is_replaying = False
-        """While set, a long log causes no snapshot, which would delay the start and cover only a part of that log."""
+        """True during the replay at startup. A long log then triggers no snapshot, which would delay the start."""
         self._not_before_s = 0.0  # no snapshot begins earlier; set when one finds the disk full
         self._is_disk_low = False  # as of the last ``tick``
-        self._is_disk_exhausted = False  # likewise: half of the reserve is used up
+        self._is_disk_exhausted = False  # as of the last ``tick``: half of the reserve is used up
         self._is_requested = False
         self._awaited: asyncio.Future[Usage] | None = None  # see ``next_snapshot``
         self._is_paused = False
@@ -182,7 +183,7 @@ class Compactor:
         self._is_requested = True
 
     async def next_snapshot(self) -> Usage:
-        """Take a snapshot, even of an unchanged state, and return what it names. One caller at a time."""
+        """Take a snapshot, even of an unchanged state, and return its use of the value files. One caller at a time."""
         self._awaited = asyncio.get_running_loop().create_future()
         self.consider()
         try:
@@ -210,9 +211,9 @@ class Compactor:
             self._start_deleting()
 
     def serve_full_follower(self, next_index: int) -> None:
-        """Make a snapshot of the shrunk state the only way to catch up for a follower that needs ``next_index``.
+        """Make a follower whose disk is full catch up from a snapshot of the smaller current state, not from the log.
 
-        The entries from there on would lead through the backlog that its disk cannot hold.
+        Replaying the log from its ``next_index`` would rebuild the backlog that its disk cannot hold.
         """
         is_outdated = 5 * self._transfer_bytes() < 4 * self._last_estimate_bytes
         if is_outdated or self._last_index < next_index:
@@ -221,7 +222,7 @@ class Compactor:
             self._trim_log(self._last_index, lowest=next_index + 1)
 
     def _is_kept_log_unneeded(self) -> bool:
-        """Return whether a long log was kept for a follower that has caught up or left, or the space is needed."""
+        """Return whether to trim the entries kept for a follower: it has caught up or left, or disk space is low."""
         if self._is_segment_needed_back(self._last_index):
             return True
         if self._kept_bytes <= max(self._limits.bytes_kept, self._bytes_lagging()):
@@ -296,7 +297,7 @@ class Compactor:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
         is_wanted = is_wanted or self._is_replay_worth_saving()
-        # Emptying sparse files changes no entry, so the snapshot of the same entry is then written again.
+        # Freeing value files needs a snapshot even without new entries, because compacting them logs no entry.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
         is_due = is_due or (self._awaited is not None and not self._awaited.done())
         return is_due and not self._is_suspended and _now_s() >= self._not_before_s
@@ -368,12 +369,15 @@ class Compactor:
         return needed_back(self._applier.index) and not needed_back(self._last_index)
 
     def _is_segment_needed_back(self, index: int) -> bool:
-        """Return whether the log is about to take the next snapshot's space, and has a full segment up to ``index``."""
+        """Return whether the disk is almost exhausted, and compacting up to ``index`` would free a log segment."""
         end = self._wal.oldest_segment_end() if self._is_disk_exhausted else None
         return end is not None and end <= index
 
     def _bytes_lagging(self) -> int:
-        """Return how much log is kept for a lagging follower in any case. On a nearly full disk it must fit into the reserve."""
+        """Return how many bytes of log a lagging follower may hold back, regardless of the state's size.
+
+        On a nearly full disk, they must fit into the reserve.
+        """
         limits = self._limits
         if self._is_disk_low:
             return min(limits.bytes_lagging, limits.min_disk_free_bytes // 4)
@@ -435,10 +439,11 @@ class Compactor:
 
     async def _take_snapshot(self) -> None:
         """Write a snapshot of the current state, then trim the log and delete older snapshots."""
-        # ``tick`` gets no turn to delete files while snapshots follow each other.
+        # Delete obsolete files here too, because ``tick`` cannot do so while snapshots run back to back.
         await self._delete(self._wal.collect())
         applier = self._applier
-        if applier.poison is not None:  # a restart would load the half changed state, and diverge
+        # Never snapshot the partly changed state after a poison entry: a restart would load it and diverge.
+        if applier.poison is not None:
             return
         started_s = _now_s()
         awaited = self._awaited
@@ -482,7 +487,7 @@ class Compactor:
     ) -> bool:
         """Write all slices and finish the file. Return False if ``pause`` or ``close`` has aborted the snapshot."""
         synced_bytes = 0
-        write_s = 0.0  # without the requests that are served between the slices
+        write_s = 0.0  # CPU time for writing, excluding the requests that are served between slices
         resumed_s = self._applier.cpu_time()
         for slice_ in records:
             usage.add(references.in_records(slice_))
@@ -505,7 +510,8 @@ class Compactor:
 
     def _records_per_slice(self) -> int:
         tasks = len(self._applier.machine.tasks)
-        average_bytes = self._value_bytes() // (tasks + 1) + 1  # the ones prevent divisions by zero
+        # Both "+ 1" prevent a division by zero.
+        average_bytes = self._value_bytes() // (tasks + 1) + 1
         return max(1, min(SLICE_RECORDS, SLICE_BYTES // average_bytes))
 
     def _record_snapshot(self, index: int, size: int, value_bytes: int) -> None:
@@ -514,9 +520,13 @@ class Compactor:
         self._last_value_bytes = value_bytes
 
     def _trim_log(self, index: int, lowest: int = 0, *, is_frequent: bool = False) -> None:
-        """Delete the entries up to ``index``, except the newest and those that lagging followers need, from ``lowest`` on."""
+        """Delete the entries up to ``index``, but keep the newest ones and those that lagging followers need.
+
+        No entry below ``lowest`` is kept.
+        """
         wal, limits = self._wal, self._limits
-        if is_frequent:  # The next leader may need the entries for a member that is away.
+        # Keep more entries when snapshots are frequent, because the next leader may need them for an offline member.
+        if is_frequent:
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
         if self._is_segment_needed_back(index):
             lowest = max(lowest, (wal.oldest_segment_end() or 0) + 1)

@@ -29,7 +29,7 @@ class IncomingValues:
         self._formats = formats
         self._batch: ValueBatch | None = None
         self.sizes: dict[int, int] = {}
-        """The files that have been written, by number."""
+        """The sizes of the files that have been written, by file number."""
 
     def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
         """Check a chunk, receive the values after it, and return the chunk with this node's references.
@@ -42,7 +42,7 @@ class IncomingValues:
         try:
             wanted = references.in_records(records)
         except MALFORMED:
-            wanted = []  # the check says what is wrong
+            wanted = []  # ``check_snapshot`` below raises a precise error
         # A malformed record could make a later ``apply`` raise on this node only. A reference in any other place than
         # the value of a task or chunk is malformed too.
         check_snapshot(
@@ -74,7 +74,7 @@ class IncomingValues:
             self.sizes[batch.number] = batch.size
 
     def discard(self) -> None:
-        """Delete the files, because no snapshot will name them."""
+        """Delete the files, because no snapshot will reference them."""
         if self.sizes:
             self._files.delete(self.sizes)
             self.sizes = {}

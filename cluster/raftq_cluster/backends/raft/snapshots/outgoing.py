@@ -1,7 +1,7 @@
-"""The bytes that a follower gets for a snapshot that names values on disk.
+"""Produce the byte stream that sends a follower a snapshot together with the values that it references on disk.
 
-They are the snapshot file, in which each chunk is followed by the values that it names, in order. ``incoming`` is the
-other side. File and values are read in the background, a little ahead of the sender.
+The stream is the snapshot file, with each chunk followed by the values that it references, in order. ``incoming`` is
+the receiving side. The file and the values are read in the background, a little ahead of the sender.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
-# How much is read ahead of the last request, and kept before it. Going back further reads the file again from its
+# How many bytes are buffered on each side of the last requested range. Seeking back further rereads the file from its
 # start, so this must exceed the sender's window.
 MARGIN_BYTES: Final = 2 << 20
 RETRY_S: Final = 2.0  # the delay after a value could not be read
@@ -39,7 +39,10 @@ class Sources(NamedTuple):
 
 
 class OutgoingSnapshot:
-    """One transfer of the snapshot in ``file``. Until ``close``, ``on_ready`` is called when ``read_at`` has more to return."""
+    """One transfer of the snapshot in ``file``.
+
+    Until ``close``, ``on_ready`` is called whenever ``read_at`` has more bytes to return.
+    """
 
     def __init__(
         self, file: SnapshotReader, sources: Sources, on_ready: Callable[[], None]
@@ -52,7 +55,7 @@ class OutgoingSnapshot:
         self._hold: int | None = sources.values.inventory.take_hold()  # None once closed
         self._task: asyncio.Task[None] | None = None
         self._retry_at_s = float("-inf")
-        # The bytes that are available, and up to where more are wanted.
+        # The buffered bytes, the stream offset at which they start, and the offset up to which to read ahead.
         self._buffer = bytearray()
         self._start = 0
         self._wanted_end = 0
@@ -100,13 +103,14 @@ class OutgoingSnapshot:
                 self._file.close()
 
     async def _step(self) -> bool:
-        """Get closer to ``_wanted_end``. Return False if a value cannot be read."""
+        """Read the next part of the stream, towards ``_wanted_end``. Return False if a value cannot be read."""
         pieces = self._pieces
         if self._position > self._end:  # the follower has started over
             pieces.clear()
             self._position, self._sections = 0, _read_sections(self._file, self._sources.formats)
         while pieces and self._position + _size_of(pieces[0]) <= self._end:
-            self._position += _size_of(pieces.popleft())  # the follower has it already
+            # Skip a piece that the follower already has.
+            self._position += _size_of(pieces.popleft())
         if not pieces:
             pieces += await self._sources.in_thread(lambda: next(self._sections, None)) or ()
             if not pieces:
@@ -131,7 +135,7 @@ class OutgoingSnapshot:
         return True
 
     def _next_references(self) -> list[Reference]:
-        """Return the next references of the current section, up to about half a margin of values."""
+        """Return the next references of the current section, up to about ``MARGIN_BYTES // 2`` bytes of values."""
         wanted: list[Reference] = []
         size_bytes = 0
         for piece in self._pieces:
@@ -146,7 +150,8 @@ class OutgoingSnapshot:
         _log.error("the snapshot cannot be sent, because %s is unreadable", describe_value(id_))
         self._retry_at_s = asyncio.get_running_loop().time() + RETRY_S
         if not self._sources.values.is_current(id_, stored):
-            self._sources.request_snapshot()  # no node has the value any more, and none needs it
+            # The value is no longer in use, so a new snapshot will not need it.
+            self._sources.request_snapshot()
 
 
 def _read_sections(file: SnapshotReader, formats: Formats) -> Iterator[list[bytes | Reference]]:

@@ -55,7 +55,8 @@ class Purger:
     async def purge(self) -> None:
         """See ``Backend.purge``."""
         wal, inventory = self._store.wal, self._store.inventory
-        # Deeper in the reserve, the new segment could take the space of the snapshot that must free the old one.
+        # Wait for disk space. Otherwise the new segment could take the space of the snapshot that frees the old
+        # segment.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
             segment, last_index = wal.begin_segment(), wal.memory.last_index
@@ -75,13 +76,14 @@ class Purger:
     async def _free_value_files(self, last_index: int) -> set[int]:
         """Take a snapshot, and try to turn the files with deleted values into garbage. Return their numbers."""
         inventory = self._store.inventory
-        await self._spiller.finish_file()  # it may have a value that was deleted meanwhile
+        # That file may contain a value that was deleted meanwhile.
+        await self._spiller.finish_file()
         usage = await self._compactor.next_snapshot()
         partly_used, garbage = inventory.partly_used(usage), set(inventory.garbage)
-        self._compactor.discard_log(last_index)  # if possible now, to make room
+        self._compactor.discard_log(last_index)  # try this early, to free disk space
         remaining = set(partly_used)
         while remaining := remaining & inventory.in_use:
-            # An export may keep the files of the last batch.
+            # Wait until the files of the previous batch are deleted. A running export can delay that.
             is_freed = partly_used.isdisjoint(inventory.garbage)
             if is_freed and (batch := self._next_batch(sorted(remaining))):
                 await self._rewrite(batch)
@@ -91,7 +93,10 @@ class Purger:
         return partly_used | garbage
 
     def _next_batch(self, numbers: list[int]) -> set[int]:
-        """Return the first files whose copies fit; none if these are too few to be worth the snapshot that frees them."""
+        """Return the first files whose copies fit on the disk.
+
+        Return no files if the batch would be too small to be worth the snapshot that frees them.
+        """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
         max_bytes = self._room_bytes // 2
         if max_bytes < min(totals[-1], self._compactor.last_snapshot_bytes):

@@ -94,7 +94,10 @@ def _write_first_snapshot(store: Store, members: tuple[Member, ...]) -> None:
 
 
 def _list_value_files(store: Store, usage: Usage) -> None:
-    """Fill the inventory. Files that the snapshot does not name become garbage, because the log has their values."""
+    """Fill the inventory of value files.
+
+    Files that the snapshot does not reference become garbage, because the log still has their values.
+    """
     if missing := usage.bytes_by_file.keys() - usage.older_files:
         reason = "the file is gone, although the snapshot names values in it"
         raise CorruptError(store.values.path(min(missing)), 0, reason)

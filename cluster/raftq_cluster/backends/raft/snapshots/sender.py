@@ -1,6 +1,6 @@
 """Send the newest snapshot file to followers, in chunks, with a limit on unacknowledged bytes.
 
-If the file names values on disk, ``outgoing`` adds them.
+If the snapshot references values on disk, ``outgoing`` adds them to the stream.
 
 Each transfer keeps its file open, so the file can be deleted meanwhile. The sender remembers only how far the follower
 is: each acknowledgement says from which offset to continue. A follower acknowledges the last byte only when it has
@@ -29,7 +29,7 @@ RESEND_S: Final = 0.3  # the follower is probed after this long without progress
 # A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
 # holds back log compaction, and it switches to the newest snapshot, which may be smaller.
 STALLED_S: Final = 10.0
-# The last acknowledgement may take longer, because the follower first loads the snapshot: at this rate, at the least.
+# The slowest assumed rate at which a follower loads a snapshot. It extends the wait for the last acknowledgement.
 MIN_LOAD_BYTES_PER_S: Final = 1 << 20
 
 

@@ -97,7 +97,8 @@ class DataDir:
             CorruptError: the identity is damaged.
             StorageFailedError: the operating system refuses.
         """
-        _check_names(files, path)  # before the lock too, so that a foreign directory is not changed
+        # Check before locking too, so that no lock file is created in a foreign directory.
+        _check_names(files, path)
         files.make_directory(path)
         lock = files.lock(path / LOCK_NAME)
         try:

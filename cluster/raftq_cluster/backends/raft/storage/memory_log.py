@@ -17,7 +17,7 @@ Entry: TypeAlias = tuple[int, bytes]
 
 
 class Paged:
-    """Where the record of entry ``index`` begins. ``size`` is that of the entry's data, and ``kind`` its first byte."""
+    """The location of entry ``index`` in a segment file, with the ``size`` and first byte (``kind``) of its data."""
 
     __slots__ = ("index", "kind", "offset", "segment", "size")
 
@@ -120,7 +120,10 @@ class MemoryLog:
         return self._entries[start - self.first_index : max(stop - self.first_index, 0)]
 
     def paged_run(self, start: int) -> list[Paged]:
-        """Return the paged-out entries from ``start`` on that one read can get; none unless ``start`` is paged out."""
+        """Return the paged-out entries from ``start`` on that a single disk read can load.
+
+        The result is empty unless entry ``start`` is paged out.
+        """
         if not self.base_index < start <= self.last_index:
             return []
         first = self._entries[self._position(start)][1]

@@ -223,7 +223,7 @@ class AioSyncQueue:
 
 
 class AioRunner(ThreadRunner):
-    """Has the kernel sync single files, and runs all other jobs in a thread."""
+    """Syncs single files with kernel AIO, and runs all other jobs in a thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, syncs: AioSyncQueue) -> None:
         super().__init__(loop, name)
@@ -232,7 +232,7 @@ class AioRunner(ThreadRunner):
         loop.add_reader(syncs.descriptor, self._on_done)
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
-        is_free = self._syncing is None  # always, if the caller submits one job at a time
+        is_free = self._syncing is None  # always true if the caller submits one job at a time
         if is_free and isinstance(only_file, DiskFile) and self._syncs.begin(only_file.fileno()):
             self._syncing = (only_file, done)
         else:

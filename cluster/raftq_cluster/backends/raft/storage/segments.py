@@ -128,13 +128,14 @@ class SegmentWriter:
         self._segment_bytes = segment_bytes
 
         # The buffered batch.
-        self._in_batch = False  # whether there is one; ``_end`` then includes space for its MARK
+        self._in_batch = False  # whether a batch is open; ``_end`` then includes space for its MARK
         self._parts: list[bytes] = []  # headers and bodies of its records; empty for a lone MARK
         self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
-        # A full disk, until a write succeeds; or a permanent failure. No record is accepted while it is set.
+        # The last write error. No record is accepted while it is set. A disk-full error is cleared when a write
+        # succeeds; any other error is permanent.
         self._write_error: StorageError | None = None
 
-        # What a roll leaves for the next sync.
+        # What the next sync must also cover after a rollover to a new segment.
         self._full_segments: list[File] = []  # oldest first; each stays open until it is synced
         self._is_directory_dirty = False
 
@@ -227,7 +228,8 @@ class SegmentWriter:
         Until a MARK covers synced records, recovery can mistake damage in them for a torn write.
         """
         has_unmarked_records = self._marked < self._content_end <= self.synced
-        # While entries wait for their commit, the log is slow and not idle, and another sync would delay them.
+        # Record the commit index only once all entries are committed. Until then the log is slow rather than idle, and
+        # an extra sync would delay the pending entries.
         last_index, _ = self._base()
         has_unmarked_commit = self._marked_commit_index < last_index == self.commit_index
         needs_mark = has_unmarked_records or has_unmarked_commit

@@ -90,7 +90,7 @@ class SnapshotWriter:
     def __init__(self, files: Files, path: Path, info: SnapshotInfo, config: bytes) -> None:
         self.info = info
         self.value_bytes = 0
-        """The total size of the values in value files that the chunks name. Set it before ``finish``."""
+        """The total size of the values that the chunks reference in value files. Set it before ``finish``."""
         self._files = files
         self._directory = path.parent
         self._file = files.create(path)
@@ -118,7 +118,7 @@ class SnapshotWriter:
         self._chunk_count += 1
 
     def _append(self, data: bytes, digested: bytes) -> None:
-        """Write ``data``, and add ``digested`` to the digest. Of a chunk, only the frame with its CRC is digested."""
+        """Write ``data``, and add ``digested`` to the digest. For a chunk, that is only its frame (size and CRC)."""
         self._file.write(data, self._offset)
         self._digest.update(digested)
         self._offset += len(data)
@@ -168,7 +168,7 @@ class SnapshotReader:
             self._read_trailer()
         )
         self.value_bytes = value_bytes
-        """The total size of the values in value files that the chunks name."""
+        """The total size of the values that the chunks reference in value files."""
 
     def _read_header(self) -> bytes:
         """Check the header, and return it with the config and without the CRC."""
@@ -209,7 +209,10 @@ class SnapshotReader:
             raise self._corrupt_error(offset, "the chunks are not those that were written")
 
     def sections(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all bytes of the file in sections, each with the chunk at its end or b"". Raises as ``chunks`` does."""
+        """Yield the whole file as ``(raw bytes, chunk)`` pairs. Raises as ``chunks`` does.
+
+        For the header and the trailer, the chunk is b"".
+        """
         yield self._file.read(self._first_frame, 0), b""
         for chunk in self.chunks():
             yield _FRAME.pack(len(chunk), zlib.crc32(chunk)) + chunk, chunk
@@ -245,7 +248,10 @@ class Attachments(Protocol):
     """Stores the values that follow the chunks of a received snapshot. All methods may block."""
 
     def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
-        """Yield the length of each value after a chunk to be sent its bytes, and return the chunk to store."""
+        """Receive the values that follow a chunk, and return the chunk to store.
+
+        The generator yields the length of each value, and the caller sends it that many bytes.
+        """
         ...
 
     def flush(self) -> None:
@@ -276,9 +282,10 @@ class ReceivedSnapshot:
         self._files = files
         self._path = path
         self._attachments = attachments
-        self._pending: deque[bytes] = deque()  # from ``write`` to the thread
+        # Bytes that ``write`` has queued for the parsing thread.
+        self._pending: deque[bytes] = deque()
         self._buffer = bytearray()
-        self._writer: SnapshotWriter | None = None  # from the header on
+        self._writer: SnapshotWriter | None = None  # set once the header is parsed
         self._is_complete = False
         self._is_published = False  # the file has its final name, or may have it
         self._parser = self._parse()
@@ -307,7 +314,7 @@ class ReceivedSnapshot:
                 self._needed_bytes = self._parser.send(piece)
 
     def _parse(self) -> Generator[int, bytes, None]:
-        """Yield how many bytes are needed next, and get them."""
+        """Parse the stream. The generator yields how many bytes it needs next, and the caller sends them."""
         header = yield _HEADER.size
         header += yield min(_HEADER.unpack(header)[2], MAX_CONFIG_BYTES)
         _check_header(header, (yield _CRC.size), self.info, self._path)
@@ -353,7 +360,8 @@ class ReceivedSnapshot:
     def publish(self) -> None:
         """Sync the file and rename it to its final name. Write nothing afterwards."""
         writer = self._complete()
-        self._is_published = True  # after a failure of the disk, nobody knows whether it is renamed
+        # Set this first, because after a disk failure the file may or may not be renamed.
+        self._is_published = True
         try:
             writer.publish()
         except StorageFullError:  # only the renaming raises this

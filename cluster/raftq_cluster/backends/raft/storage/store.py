@@ -105,7 +105,8 @@ class Store:
         wal = WriteAheadLog.open(
             LogDirectory(files, directory / WAL_DIRECTORY, identity),
             take_write_number,
-            may_create=hard_state.term == 0,  # a node that has had a term has had a log
+            # If the node has had a term, a missing log means data loss.
+            may_create=hard_state.term == 0,
             segment_bytes=segment_bytes,
             paging=paging,
         )
@@ -149,8 +150,8 @@ class Store:
     def note_committed(self, index: int) -> None:
         """Raise the commit index of the log, unless the current term is not on disk yet.
 
-        A power cut could keep the index and lose the term. The node would then follow a leader of an earlier term, who
-        may rightly lack these entries (Raft, figure 8).
+        Otherwise the commit index could survive a power cut while the term is lost. The node would then follow a leader
+        of an earlier term, which may legitimately lack these entries (Raft, figure 8).
         """
         if self.durable_number >= self.hard_state.number:
             self.wal.note_committed(index)
@@ -270,7 +271,10 @@ class DurableLog:
         done(error)
 
     def sync_s(self) -> float:
-        """Return how many seconds the current sync has been running, or 0 if there is none. A failed one never ends."""
+        """Return how many seconds the current sync has been running, or 0 if there is none.
+
+        A failed sync counts as running forever.
+        """
         return 0.0 if self._sync_began_s is None else self._monotonic() - self._sync_began_s
 
 

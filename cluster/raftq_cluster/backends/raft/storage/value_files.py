@@ -1,8 +1,8 @@
 """Value files, which hold the large values of long-lived tasks. All methods but ``read_cached`` may block.
 
 A file is written once and synced, with its directory, before any task refers to it. It has no index and needs no
-recovery: each reference (``Stored``) has the place and the CRC of its value. The ids in a file only serve to move its
-last values elsewhere.
+recovery: each reference (``Stored``) has the location and the CRC of its value. The task ids in a file are used only to
+compact it, by moving its remaining live values elsewhere.
 
     record   id length 2 | value length 4 | CRC of the id 4 | id | value          any number
 """
@@ -76,7 +76,8 @@ class ValueFiles:
         self._directory = directory
         self._numbers = count(max(self.numbers(), default=0) + 1)
         self._open: dict[int, File] = {}  # by number, oldest first; used by the event loop only
-        self._opened: deque[tuple[int, File]] = deque()  # on their way from ``read`` to ``_open``
+        # Files that ``read`` has opened in a thread, until the event loop moves them to ``_open``.
+        self._opened: deque[tuple[int, File]] = deque()
 
     def path(self, number: int) -> Path:
         return self._directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
@@ -135,12 +136,15 @@ class ValueFiles:
                 self._files.sync_directory(self._directory)
 
     def delete(self, numbers: Iterable[int]) -> None:
-        """Delete files, if they exist. This needs no sync, because a start deletes unused files too."""
+        """Delete files, if they exist. This needs no sync, because unused files are also deleted after a restart."""
         for number in sorted(set(numbers).intersection(self.numbers())):
             self._files.unlink(self.path(number))
 
     def clear(self, numbers: Iterable[int]) -> None:
-        """Truncate files to 0 bytes. Their values then count as damaged, whereas a missing file would prevent a start."""
+        """Truncate files to 0 bytes, so that their values count as damaged.
+
+        The files are not deleted, because a missing file would keep the node from starting.
+        """
         for number in numbers:
             with closing(self._files.open(self.path(number))) as file:
                 file.truncate(0)
@@ -196,7 +200,10 @@ class ValueFiles:
             self._open.popitem()[1].close()
 
     def records(self, number: int) -> tuple[list[ValueRecord], bool]:
-        """Return the records of a file up to the first damaged id, and whether these are all. Values are unchecked."""
+        """Return a file's records up to the first damaged id, and whether the whole file was read.
+
+        The CRCs of the values are not checked.
+        """
         data, records, offset = self.content(number), list[ValueRecord](), 0
         while offset + _HEAD.size <= len(data):
             id_bytes, size, id_crc = _HEAD.unpack_from(data, offset)

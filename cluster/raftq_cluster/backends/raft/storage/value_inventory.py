@@ -1,9 +1,9 @@
 """Decide which value files can be deleted, and which are worth emptying. No I/O.
 
-There are no reference counts. Each snapshot adds up the bytes that it names in each file. A file is *garbage* once a
-durable snapshot that began after the file was complete does not name it: no task can refer to it again, and no restart
-needs it. Readers that may still have older references take a *hold*, which postpones the deletion of the files that
-were in use when it was taken.
+There are no reference counts. Each snapshot adds up the bytes that it references in each file. A file is *garbage* once
+a durable snapshot that began after the file was complete does not reference it: no task can refer to it again, and no
+restart needs it. Readers that may still have older references take a *hold*, which postpones the deletion of the files
+that were in use when it was taken.
 """
 
 import sys
@@ -15,19 +15,22 @@ from typing import Final
 from raftq_cluster.backends.raft.storage.value_files import head_bytes
 from raftq_cluster.core.stored_value import Stored
 
-# A file is sparse if less than one part in this many is in use. So emptying sparse files rewrites at most a third of
-# the bytes that it frees, and value files take at most about this multiple of their values' size.
+# A file is sparse if less than 1/SPARSE_RATIO of it is in use. So emptying sparse files rewrites at most a third of the
+# bytes that it frees, and value files take at most about this multiple of their live values' size.
 SPARSE_RATIO: Final = 4
 
 
 class Usage:
-    """What the snapshot of entry ``index`` names. ``older_files`` were complete when it began."""
+    """How many bytes of each value file the snapshot of entry ``index`` references.
+
+    ``older_files`` are the files that were complete when the snapshot began.
+    """
 
     def __init__(self, index: int, older_files: Iterable[int]) -> None:
         self.index = index
         self.older_files = list(older_files)
         self.bytes_by_file: dict[int, int] = {}
-        self.head_bytes_by_file: dict[int, int] = {}  # the rest of these values' records
+        self.head_bytes_by_file: dict[int, int] = {}  # the size of these values' record headers
 
     def add(self, references: Iterable[tuple[str, Stored]]) -> None:
         used, heads = self.bytes_by_file, self.head_bytes_by_file
@@ -45,21 +48,22 @@ class ValueInventory:
     """The complete value files of a node. Use it from one thread at a time."""
 
     def __init__(self) -> None:
-        self._sizes: dict[int, int] = {}  # by number; without garbage
+        self._sizes: dict[int, int] = {}  # file number -> size, excluding garbage files
         self.total_bytes = 0
         self.has_files = False
         """False if no reference can exist, so that outcomes need not be searched for any."""
-        self._newest_index = 0  # of the newest durable snapshot, own or received
+        self._newest_index = 0  # the log index of the newest durable snapshot, own or received
         self._unused_bytes: dict[int, int] = {}  # by file: what the last snapshot could not free
         self._total_unused_bytes = 0
         self.sparse: deque[int] = deque()
         """The files that the last snapshot found sparse, and that are not emptied yet."""
         self._always_sparse: set[int] = set()
-        # A counter orders these events. A hold keeps a file that was in use at some time that the hold covers.
+        # A logical clock orders three kinds of events: a file is added, a file becomes garbage, and a hold is taken. A
+        # hold protects every file that was in use during the interval that the hold covers.
         self._clock = 0
         self._added_at: dict[int, int] = {}  # by file
         self._garbage_since: dict[int, int] = {}  # by file
-        self._holds: dict[int, int] = {}  # the first and the last time that each covers
+        self._holds: dict[int, int] = {}  # for each hold, the start of its interval -> the end
 
     def add(self, number: int, size: int) -> None:
         """Record a durable file. Tasks must get their references before the next snapshot can begin."""
@@ -72,14 +76,15 @@ class ValueInventory:
         return Usage(index, self._sizes)
 
     def note_durable(self, index: int) -> None:
-        """Record that a restart would load a snapshot of at least this entry, although it is not this node's state."""
+        """Record that a snapshot of entry ``index`` is on disk. A restart loads it, even if it is not installed."""
         self._newest_index = max(self._newest_index, index)
 
     def end_snapshot(self, usage: Usage) -> None:
         """Record that a snapshot of this node's state is durable, and find the garbage."""
         used = usage.bytes_by_file
         garbage = [number for number in usage.older_files if number not in used]
-        if garbage and usage.index >= self._newest_index:  # otherwise the newer one may name them
+        # If a newer snapshot is on disk, keep the files, because that snapshot may reference them.
+        if garbage and usage.index >= self._newest_index:
             self._clock += 1
             self._garbage_since |= dict.fromkeys(garbage, self._clock)
             self.total_bytes -= sum(map(self._sizes.pop, garbage))
@@ -108,14 +113,14 @@ class ValueInventory:
         return self._sizes[number]
 
     def partly_used(self, usage: Usage) -> set[int]:
-        """Return the files that are not garbage, but contain a value that a snapshot does not name."""
+        """Return the files that are not garbage, but contain a value that the snapshot does not reference."""
         values, heads = usage.bytes_by_file, usage.head_bytes_by_file
         older = self.in_use & usage.older_files
         return {n for n in older if values.get(n, 0) + heads.get(n, 0) != self._sizes[n]}
 
     @contextmanager
     def treated_as_sparse(self, numbers: set[int]) -> Iterator[None]:
-        """Have these files emptied, however much of them is in use."""
+        """Treat these files as sparse, so that they are emptied however much of them is in use."""
         self._always_sparse = numbers
         self.sparse.extend(sorted(numbers.difference(self.sparse)))
         try:
@@ -146,9 +151,10 @@ class ValueInventory:
         return self.total_bytes - stored_bytes - still_unused_bytes
 
     def take_hold(self, *, includes_future: bool = False) -> int:
-        """Keep all files that are not garbage yet, until ``release`` gets the result.
+        """Protect all files that are in use from deletion. Return a handle to pass to ``release``.
 
-        ``includes_future`` keeps all later files too, without a limit. So no client may decide how long that lasts.
+        ``includes_future`` also protects all files that are added later. Disk use then has no bound, so the duration of
+        such a hold must not depend on a client.
         """
         self._clock += 1
         self._holds[self._clock] = sys.maxsize if includes_future else self._clock

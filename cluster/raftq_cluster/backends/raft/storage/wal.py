@@ -56,10 +56,10 @@ from raftq_cluster.backends.raft.storage.wal_recovery import (
 class PagingLimits(NamedTuple):
     """How much of the log stays in memory."""
 
-    # A smaller entry always stays, because its location needs as much; at least 1.
+    # Smaller entries are never paged out, because their location would take as much memory. Must be at least 1.
     min_entry_bytes: int = 256
     applied_bytes: int = 2 << 20  # above this, applied entries are paged out, oldest first
-    unapplied_bytes: int = 16 << 20  # above this, all durable entries are
+    unapplied_bytes: int = 16 << 20  # above this, unapplied durable entries are paged out too
 
 
 NO_PAGING: Final = PagingLimits(min_entry_bytes=sys.maxsize)
@@ -82,7 +82,8 @@ class WriteAheadLog:
     ) -> None:
         self._directory = directory
         self._paging = paging
-        self._resident: deque[Paged] = deque()  # entries that can be paged out, in that order
+        # In-memory entries, in the order in which to page them out.
+        self._resident: deque[Paged] = deque()
         self._resident_bytes = 0
         self._applied_index = 0
         self._contents = contents  # ``memory``, and which segment holds which entries
@@ -211,7 +212,10 @@ class WriteAheadLog:
         self._writer.raise_floor(segments[0].number)
 
     def oldest_segment_end(self) -> int | None:
-        """Return the last index in the oldest segment, which compaction must pass to free it; None if it is the only one."""
+        """Return the last index in the oldest segment, or None if there is only one segment.
+
+        Compaction must pass this index to free the segment.
+        """
         segments = self._contents.segments
         return segments[0].top_index if len(segments) > 1 else None
 
@@ -252,7 +256,8 @@ class WriteAheadLog:
                 return
             paged = resident.popleft()
             self._resident_bytes -= paged.size
-            if index == self._applied_index + 1:  # stays, so that applying always makes progress
+            # Keep the next entry to apply in memory, so that applying always makes progress.
+            if index == self._applied_index + 1:
                 self._add_resident(paged)
                 return
             self.memory.page_out(paged)
@@ -281,7 +286,8 @@ class WriteAheadLog:
             file.close()
         seed, bodies = self._directory.seed(segment), []
         for paged in run:
-            # ``parse_record`` combines the seed with the offset in ``data``, and must get the offset in the file.
+            # The CRC's seed depends on the record's offset in the file, but ``parse_record`` XORs in its offset in
+            # ``data``. So cancel that offset, and XOR in the file offset instead.
             offset = paged.offset - start
             record = parse_record(data, offset, seed ^ paged.offset ^ offset)
             if not isinstance(record, Record):
@@ -291,7 +297,8 @@ class WriteAheadLog:
 
     def page_in(self, run: list[Paged], bodies: list[bytes]) -> None:
         """Put the result of ``read_paged`` into memory, until newer entries or later reads displace it."""
-        self._page_out()  # first, so that a run above the limit stays until its reader has it
+        # Evict first, so that the new entries stay until they are read, even above the limit.
+        self._page_out()
         for paged, body in zip(run, bodies, strict=True):
             if self.memory.page_in(paged, body):
                 self._add_resident(paged)
@@ -366,7 +373,8 @@ def _repair(directory: LogDirectory, recovered: RecoveredLog, segment_bytes: int
             _rewrite(directory, byte_range)
         active = _reopen(directory, recovered.end, segment_bytes)
         active = active._replace(marked=recovered.synced, content_end=recovered.content_end)
-        files.sync_directory(directory.directory)  # the MARK's segment, before any is deleted
+        # Make the MARK's segment durable before deleting any other.
+        files.sync_directory(directory.directory)
     for number in recovered.garbage:
         files.unlink(directory.path(number))
     files.sync_directory(directory.directory)

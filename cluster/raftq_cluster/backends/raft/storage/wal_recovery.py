@@ -68,7 +68,7 @@ class RecoveredLog(NamedTuple):
     synced: Position  # how far the log is known to be on disk
     unconfirmed: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
     floor: int
-    commit_index: int  # may be lower than it was, because it is stored with a delay
+    commit_index: int  # may lag behind the last commit index, because it is stored lazily
     garbage: list[int]  # numbers of segments that are not part of the log
 
 
@@ -127,7 +127,7 @@ def _end_of(kept: list[SegmentScan]) -> Position | None:
 
 def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> SegmentScan:
     """Parse one segment, and classify whatever follows its last intact record."""
-    path, seed = directory.path(number), directory.seed(number)  # of the checksums
+    path, seed = directory.path(number), directory.seed(number)  # ``seed`` is for the checksums
     file = directory.files.open(path)
     try:
         data = file.read(file.size(), 0)

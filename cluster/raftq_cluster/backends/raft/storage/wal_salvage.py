@@ -1,7 +1,8 @@
 """Read what is left of a log that ``wal_recovery`` refuses, for an offline export. This module only reads.
 
-The checksum of a record depends only on its place, so the records after a damaged one can be found again. Damage before
-the snapshot's last entry therefore costs nothing. Otherwise the log ends before it.
+The checksum of a record does not depend on earlier records, so the records after a damaged one can be found again.
+Damage before the snapshot's last entry therefore loses nothing. With later damage, the salvaged log ends where the
+damage begins.
 """
 
 from collections.abc import Iterator
@@ -68,7 +69,8 @@ def salvage_log(directory: LogDirectory, snapshot: SnapshotInfo) -> SalvagedLog:
 def _continues(entries: list[Record], record: Record, *, is_after_gap: bool) -> bool:
     if not entries or record.index != entries[-1].index + 1:
         return False
-    # The gap may hide that a new leader has replaced the last entries. A leader never replaces its own.
+    # After a gap, require the same term. The gap could hide a truncation by a new leader, whereas a leader never
+    # replaces its own entries.
     return not is_after_gap or record.term == entries[-1].term
 
 

@@ -31,7 +31,7 @@ class PeerIdentity(NamedTuple):
     data_dir_id: str  # 16 hexadecimal digits
     # The term and the last log index, by which others detect a rollback. None if the node does not tell them.
     log_end: tuple[int, int] | None = None
-    max_log_format: int = 1  # the highest that the node can read
+    max_log_format: int = 1  # the highest log format that the node can read
 
 
 class PeerRequestError(Exception):
@@ -137,7 +137,7 @@ class Network(Protocol):
         ...
 
     def is_banned(self, node_id: str) -> bool:
-        """Return whether any shard has reported a ban of this node. Without shards, that is never so."""
+        """Return whether any shard has reported a ban of this node. Always False without shards."""
         ...
 
     def is_up(self, peer: str) -> bool:

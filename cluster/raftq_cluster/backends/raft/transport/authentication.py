@@ -69,5 +69,6 @@ class FrameSigner:
         return payload
 
     def _mac_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
-        prefix = bytes((by_acceptor, number))  # so each side can sign at most 255 frames
+        # The counter is one byte, so each side can sign at most 255 frames.
+        prefix = bytes((by_acceptor, number))
         return hmac.digest(self._key, prefix + frame, "sha256")

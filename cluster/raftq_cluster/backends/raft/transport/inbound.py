@@ -141,7 +141,10 @@ class InboundConnection(asyncio.Protocol):
     # --- the handshake ------------------------------------------------------------------------
 
     def _on_hello(self, frame: bytes) -> None:
-        """Challenge the peer if both sides have a secret, or else decide at once. A peer with one sends a nonce."""
+        """Send a challenge if both nodes have a secret. Otherwise accept or refuse the hello at once.
+
+        A peer that has a secret includes a nonce in its hello.
+        """
         hello = read_hello(frame)
         if hello.purpose == SHARD and self._network.shards is not None:
             self._trust = self._network.shards.trust  # shards have a secret of their own

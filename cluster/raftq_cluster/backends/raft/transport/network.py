@@ -177,7 +177,7 @@ class PeerNetwork:
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         self._peer_addresses = dict(addresses)
-        if not addresses:  # as from ``stop``: connect to nobody
+        if not addresses:  # ``stop`` passes no addresses, to close all outbound connections
             self._advertised_addresses.clear()
         self._update_routes()
         for peer, connection in list(self._accepted.items()):
@@ -185,7 +185,7 @@ class PeerNetwork:
                 connection.abort()
 
     def _is_admitted(self, connection: InboundConnection) -> bool:
-        # ``admit`` returns the reason for a refusal, so "" means that the peer is admitted.
+        # ``check_membership`` returns the reason for a refusal, so "" means that the peer is admitted.
         return connection.identity is not None and not self.callbacks.check_membership(
             connection.identity
         )
@@ -249,7 +249,8 @@ class PeerNetwork:
     def refresh(self, *, always: bool = False) -> None:
         """Reload the certificates if the files have changed, or unconditionally with ``always``.
 
-        Then close the connections that rest on a replaced cluster secret or a removed CA. A renewal closes none.
+        Then close the connections that were authenticated with a replaced cluster secret or a removed CA. Renewing a
+        certificate closes no connection.
         """
         if self._contexts is not None:
             self._contexts.refresh(always=always)

@@ -1,6 +1,6 @@
 """Connections that this node makes: a permanent one to each member, and a short one for each request to another node.
 
-    HelloReplyCheck             checks which node has replied to a hello
+    HelloReplyCheck         checks which node has replied to a hello
     OutboundConnection      one connection: its handshake, and the frames that are sent on it
     Connector               opens such connections
     PersistentConnection    opens the connection to a member again whenever it is lost
@@ -419,7 +419,8 @@ class PersistentConnection:
             else:
                 backoff_s = MIN_BACKOFF_S
                 await self._serve_until_closed(connection)
-            wait_s = backoff_s * (0.5 + self._random())  # so that nodes do not retry in step
+            # Jitter, so that nodes do not retry in lockstep.
+            wait_s = backoff_s * (0.5 + self._random())
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             try:
                 async with asyncio.timeout(wait_s):

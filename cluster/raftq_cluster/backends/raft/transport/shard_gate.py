@@ -38,7 +38,7 @@ class ShardGate:
         return f"node {node_id} is banned" if self._is_banned(node_id) else ""
 
     def watch(self, transport: asyncio.Transport, node_id: str, credentials: object) -> None:
-        """Close a connection once it is no longer trusted. ``credentials`` are those from before its handshake."""
+        """Close a connection once it is no longer trusted. Pass the ``credentials`` from before its handshake."""
         if self._is_banned(node_id) or credentials != self.credentials():
             transport.abort()
         elif not transport.is_closing():

@@ -60,7 +60,7 @@ class Trust(NamedTuple):
 
 
 def _check_certificate(node_id: str, certificate: Mapping[str, Any]) -> None:
-    if not node_id:  # it would match each certificate that has no node id
+    if not node_id:  # an empty id would match any certificate that has no node id
         raise PeerError("the certificate is not that of a node with a known id")
     if node_id_of(certificate) != node_id:
         raise PeerError(

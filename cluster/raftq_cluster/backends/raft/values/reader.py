@@ -22,7 +22,8 @@ from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
-MAX_CACHED_BYTES: Final = 1 << 20  # read on the event loop in one call: about a millisecond
+# The most bytes that one call reads on the event loop: about a millisecond.
+MAX_CACHED_BYTES: Final = 1 << 20
 # Without a free file descriptor, a read is tried this often, with this delay.
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
@@ -52,7 +53,8 @@ class ValueReader(ValueSource):
         self._in_thread = in_thread
         self._fetch = fetch
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._unread: Sequence[Reference] = ()  # a value of the last read that has failed
+        # A reference from the last failed read, which ``tick`` retries.
+        self._unread: Sequence[Reference] = ()
         self._ticks = 0
         self._is_retrying = False
         self._is_closed = False
@@ -94,7 +96,10 @@ class ValueReader(ValueSource):
         return loaded
 
     async def read(self, references: Sequence[Reference], *, may_repair: bool = True) -> Loaded:
-        """Return all values that can be read or repaired. References that tasks no longer have need a hold."""
+        """Return all values that can be read or repaired.
+
+        If a task may have dropped its reference, the caller must keep the value's file with ``held``.
+        """
         with self.inventory.held():
             return await self._read(references, may_repair=may_repair)
 
@@ -155,10 +160,10 @@ class ValueReader(ValueSource):
         return intact
 
     def tick(self) -> None:
-        """Forget damaged values that no task has any more, and retry some others. Called once a second."""
+        """Forget damaged values that no task has any more, and retry failed reads. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        # No client reads during the outage that it causes.
+        # Retry a failed read here. The failure causes an outage, so no client's read would show that it is over.
         if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
@@ -172,7 +177,8 @@ class ValueReader(ValueSource):
                 await self.read(references)
                 self.forget_unused()  # their files may be deleted by now
                 failed = [id_ for id_, _ in references if id_ in self.damaged]
-                for id_ in failed:  # to the end, so that the others get their turn
+                # Move these to the end, so that the next retry tries other values.
+                for id_ in failed:
                     self.damaged[id_] = self.damaged.pop(id_)
                 if failed:
                     return
