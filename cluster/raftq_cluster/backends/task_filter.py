@@ -29,10 +29,10 @@ _RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
     # Printed with spaces, but stored as compact JSON.
     lambda text: text.replace('": ', '":').replace(", ", ","),
     # Python escapes non-ASCII characters.
-    lambda text: "".join([it if it.isascii() else json.dumps(it)[1:-1] for it in text]),
+    lambda text: "".join([char if char.isascii() else json.dumps(char)[1:-1] for char in text]),
     lambda text: text.replace("/", "\\/"),  # PHP escapes slashes
     # Go escapes HTML characters.
-    lambda text: text.translate({ord(it): f"\\u{ord(it):04x}" for it in "<>&"}),
+    lambda text: text.translate({ord(char): f"\\u{ord(char):04x}" for char in "<>&"}),
 )
 
 
@@ -89,7 +89,7 @@ def _spellings(text: str) -> tuple[bytes, ...]:
     texts = {text}
     for respell in _RESPELLINGS:
         texts |= set(map(respell, texts))
-    return tuple({it.encode().lower() for it in texts})
+    return tuple({spelling.encode().lower() for spelling in texts})
 
 
 def _has_text(text: str, id_: str, key: str, value: bytes) -> bool:
@@ -103,7 +103,8 @@ def _contains(data: bytes, spellings: Iterable[bytes]) -> bool:
     if len(data) > 2 * _CHUNK_BYTES:  # the chunks overlap by more than the longest spelling
         starts = range(0, len(data), _CHUNK_BYTES)
         return any(
-            _contains(data[it : it + _CHUNK_BYTES + MAX_SEARCHED_BYTES], spellings) for it in starts
+            _contains(data[start : start + _CHUNK_BYTES + MAX_SEARCHED_BYTES], spellings)
+            for start in starts
         )
     data = data.lower()
     for spelling in spellings:  # noqa: SIM110 - ``any`` would double the time of a search

@@ -193,8 +193,12 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
         # Exclude the tasks of other queues before filtering, or the length of a page would reveal whether they match.
         followers = machine.links.dependents.get(awaited_id, {}).values()
         queues = {task.queue.name for task in followers}
-        queues = {name} if name else {it for it in queues if _is_readable(it, readable)}
-        yield from _select([it for it in followers if it.queue.name in queues], wanted, runs)
+        queues = (
+            {name}
+            if name
+            else {queue_name for queue_name in queues if _is_readable(queue_name, readable)}
+        )
+        yield from _select([task for task in followers if task.queue.name in queues], wanted, runs)
         return
     if (queue := machine.queues.get(name)) is None:
         return
@@ -211,7 +215,7 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
         ready = chain.from_iterable(chain.from_iterable(map(groups.views, names)))
         yield from _select(chain(waiting.view(), ready, added), wanted, runs)
     finally:
-        waiting.watchers = tuple([it for it in waiting.watchers if it is not added])
+        waiting.watchers = tuple([watcher for watcher in waiting.watchers if watcher is not added])
 
 
 def _select(members: Iterable[Task | None], wanted: TaskFilter, runs: list[_Run]) -> Iterator[None]:

@@ -131,11 +131,14 @@ class Uploader:
             sink(index, done)
 
     def _enqueue(self, upload: _Upload) -> None:
-        abandoned = [it for it in self._waiting if _is_abandoned(it.sink)]
-        self._waiting = deque([it for it in self._waiting if it not in abandoned])
+        abandoned = [queued for queued in self._waiting if _is_abandoned(queued.sink)]
+        self._waiting = deque([queued for queued in self._waiting if queued not in abandoned])
         for dropped in abandoned:
             call_sink(dropped.sink, self._index, [_ABANDONED])
-        if sum([it.size_bytes for it in self._waiting]) + upload.size_bytes > MAX_WAITING_BYTES:
+        if (
+            sum([queued.size_bytes for queued in self._waiting]) + upload.size_bytes
+            > MAX_WAITING_BYTES
+        ):
             upload.sink(self._index, [_BUSY])
             return
         self._waiting.append(upload)

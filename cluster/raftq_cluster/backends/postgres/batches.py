@@ -54,7 +54,9 @@ class Batch:
     def is_import(self) -> bool:
         """Return whether the batch has a step of an import. Each step is a proposal of its own."""
         firsts: list[Any] = [proposal.operations[0] for proposal in self.proposals]
-        return any((it.operation if it[0] == UPLOADED else it)[0] == IMPORT for it in firsts)
+        return any(
+            (first.operation if first[0] == UPLOADED else first)[0] == IMPORT for first in firsts
+        )
 
     def outcomes_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
         """Return the outcomes of all proposals if none of them changes the state.

@@ -152,7 +152,9 @@ async def newest_host(
     try:
         await _try_all(attempts, database, check, wait_s)
         ranked = [attempt for attempt in attempts if attempt.rank is not None]
-        best = max(ranked, key=lambda it: (it.rank, it.connection is not None), default=None)
+        best = max(
+            ranked, key=lambda attempt: (attempt.rank, attempt.connection is not None), default=None
+        )
         if best is None or best.rank is None or best.connection is None:
             raise _search_error(attempts, best)
         connection, best.connection = best.connection, None
@@ -213,7 +215,7 @@ async def _try_all(
         while True:
             await attempt.run(database, check)
             if not deadline.expired():
-                if all(it.connection or it.error for it in attempts):
+                if all(other.connection or other.error for other in attempts):
                     deadline.reschedule(loop.time())
                 elif attempt.connection and deadline.when() is None:
                     deadline.reschedule(loop.time() + wait_s)
@@ -233,11 +235,11 @@ def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError
     if set(errors.values()) == {_READ_ONLY}:
         return StartError(_NO_PRIMARY)
     text = "; ".join(
-        f"{it.address.get('host')}:{it.address.get('port', 5432)}: {error}"
+        f"{attempt.address.get('host')}:{attempt.address.get('port', 5432)}: {error}"
         # Such a message already names the host.
         if len(attempts) > 1 and not error.startswith("connection failed: ")
         else error.removeprefix("connection failed: ")
-        for it, error in errors.items()
+        for attempt, error in errors.items()
     )
     if best is None:
         return StartError(_CANNOT_CONNECT + text)

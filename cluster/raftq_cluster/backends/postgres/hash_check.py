@@ -32,5 +32,7 @@ class HashCheck:
             if 0 <= offset < len(self.own) and self.own[offset].id == theirs.id:
                 self.count += 1
                 self.verified[session] = theirs.log_index if self.own[offset] == theirs else None
-        self.verified = {it: index for it, index in self.verified.items() if it in reports}
+        self.verified = {
+            session: index for session, index in self.verified.items() if session in reports
+        }
         self._previous = reports

@@ -140,7 +140,7 @@ class LogConnection:
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
         self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
-        self._append_sql = f"{select}.append({', '.join(f'${it}' for it in range(1, 18))})"
+        self._append_sql = f"{select}.append({', '.join(f'${number}' for number in range(1, 18))})"
 
     async def open(self) -> bool:
         """Connect if there is no open connection, and return whether it is new. Call this before the other methods.

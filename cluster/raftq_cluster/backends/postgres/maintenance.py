@@ -103,8 +103,8 @@ class Maintenance:
             await self._write(connection, queues)
             # With rate limits or batching, the claimable count can change without a log entry. In that case, compare
             # the queues again next time, even at the same log index.
-            limited = [it for it in queues if it.claimable < it.ready]
-            is_timed = any(it.rate or it.batch_size or it.claimable for it in limited)
+            limited = [queue for queue in queues if queue.claimable < queue.ready]
+            is_timed = any(queue.rate or queue.batch_size or queue.claimable for queue in limited)
             self._compared = (index, None if is_timed else self._version)
         return False
 

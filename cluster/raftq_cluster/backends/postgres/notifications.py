@@ -188,7 +188,7 @@ class Peers:
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
         others = [peer.status(self.hashes.verified.get(peer.session, 0)) for peer in self.others]
-        return this_node.status(max((it.verified for it in others), default=0)), *others
+        return this_node.status(max((member.verified for member in others), default=0)), *others
 
     def max_memory(self) -> NodeLimit:
         """Return the lowest ``max_stored_bytes`` of the other nodes."""
@@ -265,9 +265,12 @@ class Peers:
             ]
             running = [peer for peer in self.others if peer.silent_ms < RUNNING_S * 1000]
             self.hashes.compare(
-                {it.session: Applied(it.applied, it.applied_id, it.applied_hash) for it in running}
+                {
+                    peer.session: Applied(peer.applied, peer.applied_id, peer.applied_hash)
+                    for peer in running
+                }
             )
-            if names := ", ".join(it.id for it in self.members() if it.has_diverged):
+            if names := ", ".join(member.id for member in self.members() if member.has_diverged):
                 self._mismatch.note(names)
 
     async def _update_limits(self) -> None:

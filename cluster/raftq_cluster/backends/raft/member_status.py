@@ -219,7 +219,9 @@ class MemberStatuses:
         self.on_report(peer, self._reports[peer])
         self._report_fields[peer] = {**fields, "relayed": {}}  # a report is relayed only once
         relayed = _field(fields, "relayed", dict[str, dict[str, Any]], {})
-        self._relayed_by[peer] = {id_: self._parse_report(one) for id_, one in relayed.items()}
+        self._relayed_by[peer] = {
+            id_: self._parse_report(report) for id_, report in relayed.items()
+        }
         self._rollback_detector.on_status(peer, fields.get("held"))
         is_first_report = self._clocks.on_status(peer, fields.get("clock"))
         if is_first_report:  # reply at once, because the peer needs the echo to compare the clocks
@@ -264,11 +266,15 @@ class MemberStatuses:
         Voters without a recent report are left out. If no majority remains, the slowest remaining voter's time is used.
         """
         since_s = self._monotonic() - LOST_DISCONNECTED_S
-        known = {id_: one.sync_times for id_, one in self._reports.items() if one.at_s >= since_s}
+        known = {
+            id_: report.sync_times
+            for id_, report in self._reports.items()
+            if report.at_s >= since_s
+        }
         known[self._me] = self.sync_times
         voters = self._engine.consensus.voters
         times = [known[voter] for voter in voters if voter in known]
-        durations_ms = sorted(max(one) if with_running else one.last_ms for one in times)
+        durations_ms = sorted(max(sync) if with_running else sync.last_ms for sync in times)
         return max(durations_ms[: majority_of(len(voters))], default=0) / 1_000
 
     def max_formats(self) -> dict[str, int]:

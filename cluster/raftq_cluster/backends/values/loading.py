@@ -115,13 +115,17 @@ class ValueLoader:
         If any other value is missing, return ``outcome_unknown`` instead, because a retry may be able to read it.
         """
         reader = self._reader
-        missing = [one for one in references.in_result(outcome) if one[1] not in loaded]
+        missing = [
+            reference for reference in references.in_result(outcome) if reference[1] not in loaded
+        ]
         if isinstance(outcome, out.Claimed):
             outcome = type(outcome)(
                 tuple(row for row in outcome.tasks if _is_readable(row, loaded))
             )
             missing = [
-                it for it in missing if reader.is_current(*it) and not reader.is_damaged(*it)
+                reference
+                for reference in missing
+                if reader.is_current(*reference) and not reader.is_damaged(*reference)
             ]
         return out.NotDone(UNKNOWN, _unreadable(missing[0][0])) if missing else outcome
 
@@ -144,7 +148,9 @@ class ValueLoader:
             wanted = references.in_result(result) if self._reader.has_references() else []
             query = request.query if isinstance(request, TaskPage) else request
             if isinstance(query, Tasks | Workflows):
-                wanted = [one for one in wanted if len(one[1]) <= query.max_value_bytes]
+                wanted = [
+                    reference for reference in wanted if len(reference[1]) <= query.max_value_bytes
+                ]
             if not wanted:
                 return result
             if (size_bytes := references.size_of(wanted)) > MAX_LISTING_BYTES:

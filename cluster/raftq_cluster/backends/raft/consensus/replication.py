@@ -138,7 +138,9 @@ class Replication:
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
         # Use ``next`` if ``match`` is below the log's base, as it is right after a snapshot was delivered.
         needed = [
-            one.match + 1 if one.match >= base else one.next for one in live if one.next > base
+            progress.match + 1 if progress.match >= base else progress.next
+            for progress in live
+            if progress.next > base
         ]
         return min(needed, default=None)
 
