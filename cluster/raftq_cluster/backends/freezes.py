@@ -23,7 +23,8 @@ class FreezeDetector:
 
     def start(self, clock_ns: Callable[[], int]) -> None:
         """Start checking. ``clock_ns`` must be monotonic, and include the time for which the machine is suspended."""
-        self._clock_ns, self._checked_ns = clock_ns, clock_ns()
+        self._clock_ns = clock_ns
+        self._checked_ns = clock_ns()
         self._on_timer()
 
     def stop(self) -> None:

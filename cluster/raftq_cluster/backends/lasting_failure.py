@@ -47,7 +47,8 @@ class LastingFailure:
 
     def note(self, reason: object, level: int = logging.WARNING) -> None:
         """Record a failed attempt, and log it unless the last one failed in the same way."""
-        previous, self._last_s = self.message, self._monotonic()
+        previous = self.message
+        self._last_s = self._monotonic()
         self._message = f"{self._what}: {reason}"
         if not previous:
             self._first_s = self._last_s

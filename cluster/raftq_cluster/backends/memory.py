@@ -55,12 +55,14 @@ class MemoryBackend(LogBackend):
         """Apply operations at once."""
         if self._freezes.pop_freeze():
             self._machine.grace.interrupt()
-        index, now_ms = self._machine.index, self._clock()
+        index = self._machine.index
+        now_ms = self._clock()
         outcomes = self._machine.outcomes_without_entry(operations, now_ms)
         if outcomes is None:
             # Claims that wait for the inserted tasks go into the same entry.
             claims, claims_sink = self._take_waiting_claims(operations)
-            segments, sinks = [operations, claims], [sink, claims_sink]
+            segments = [operations, claims]
+            sinks = [sink, claims_sink]
             self._apply(index + 1, now_ms, self._random.getrandbits(64), segments, sinks)
         else:
             sink(index, outcomes)
@@ -84,7 +86,8 @@ class MemoryBackend(LogBackend):
     async def verify(self, entry: int) -> Verification:
         """Compute the digest of the current state. No other node takes part, so the result is always ``SAME``."""
         del entry
-        index, digest = self._machine.index, self._machine.start_digest()
+        index = self._machine.index
+        digest = self._machine.start_digest()
         for _ in digest:
             await asyncio.sleep(0)
         return Verification(index, (MemberDigest(self._node_id, SAME, digest.result),))

@@ -125,7 +125,8 @@ class Recovery:
 
     def _apply_split(self, machine: Machine, entry: PoisonEntry) -> bool:
         index = entry.log_index
-        machine.index, machine.prng.state = index, entry.seed
+        machine.index = index
+        machine.prng.state = entry.seed
         try:
             marks = _apply_and_settle(machine, self._time_of(entry), [])
         except Exception:  # noqa: BLE001 - any exception of the state machine
@@ -188,7 +189,8 @@ def _apply_and_settle(
 
     The machine's log index stays the same.
     """
-    index, marks = machine.index, list[HistoryEvent]()
+    index = machine.index
+    marks: list[HistoryEvent] = []
     for count in range(_MAX_EMPTY_ENTRIES):
         machine.index = index - 1  # ``apply`` demands a higher index
         marks += machine.apply(

@@ -78,7 +78,8 @@ class Readiness:
         self._probe().add_done_callback(self._on_probe_done)
 
     def _on_probe_done(self, probe: asyncio.Future[Any]) -> None:
-        was_late, self._waited_s = self._is_late(), None
+        was_late = self._is_late()
+        self._waited_s = None
         if probe.exception() is not None or self._timer is None:
             return
         if was_late:

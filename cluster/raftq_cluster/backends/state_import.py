@@ -62,7 +62,8 @@ async def import_state(
     load: LoadRecords = in_memory,
 ) -> None:
     """Run a whole import; see :meth:`Backend.import_state`. ``get_machine`` returns the current state machine."""
-    id_, submit = incoming.id, Uploader(submit).submit
+    id_ = incoming.id
+    submit = Uploader(submit).submit
     begin = state_import.REPLACE if incoming.replaces else state_import.BEGIN
     parts_applied = await _run_step(submit, Import(IMPORT, begin, id_, incoming.seq))
     in_flight: deque[tuple[Operation, asyncio.Future[tuple[int, Sequence[Outcome]]]]] = deque()
@@ -99,7 +100,8 @@ async def export_digest(get_machine: Callable[[], Machine], load: LoadRecords = 
     """Return the state's digest, computed in slices. Start over if a snapshot replaces the machine meanwhile."""
     while True:
         machine = get_machine()
-        digest, count = ExportDigest(), 0
+        digest = ExportDigest()
+        count = 0
         with closing(machine.snapshot(SLICE_RECORDS)) as snapshot:
             async with aclosing(load(snapshot)) as batches:
                 async for records in batches:

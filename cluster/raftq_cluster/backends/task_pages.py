@@ -122,7 +122,8 @@ class TaskPages:
         if cursor.moves != moves:
             cursor = _Cursor(moves=moves)
         listing = _Listing(request.query.queue, request.after, request.filter, request.readable)
-        cached, is_bounded = self._cache.get(listing), request.filter != NO_FILTER
+        cached = self._cache.get(listing)
+        is_bounded = request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
             # If a search has lost its cached listing, rebuild it without a step limit. Otherwise concurrent searches
             # could keep evicting each other, and never finish.
@@ -208,7 +209,9 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
         return
     # Read the groups one at a time, because views of all groups at once would copy most tasks. A task that leaves its
     # group before that group is read moves to ``waiting``, which records it in ``added``.
-    waiting, groups, added = queue.waiting, queue.groups, list[Task]()
+    waiting = queue.waiting
+    groups = queue.groups
+    added: list[Task] = []
     waiting.watchers += (added,)
     try:
         names = [wanted.group] if wanted.group else groups.names()
@@ -220,7 +223,8 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
 
 def _select(members: Iterable[Task | None], wanted: TaskFilter, runs: list[_Run]) -> Iterator[None]:
     """Add the tasks that may match to ``runs``, and yield between steps. A task can be added more than once."""
-    tasks, run = filter(None, members), list[Task]()
+    tasks = filter(None, members)
+    run: list[Task] = []
     while True:
         selected, is_last = _select_some(tasks, wanted)
         run += selected
@@ -237,7 +241,9 @@ def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task],
     if wanted == NO_FILTER:
         selected = list(islice(tasks, TASKS_PER_STEP))
         return selected, len(selected) < TASKS_PER_STEP
-    selected, budget, may_select = [], TASKS_PER_STEP * TASK_COST, wanted.may_select
+    selected = []
+    budget = TASKS_PER_STEP * TASK_COST
+    may_select = wanted.may_select
     per_task, per_value_byte, per_err_byte = wanted.costs()
     for task in tasks:
         if may_select(task):
@@ -250,10 +256,13 @@ def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task],
 
 def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskRows:
     """Return the next page of tasks that still exist and match. Examine tasks for at most one step."""
-    query, wanted, last_seq = page.query, page.filter, cursor.last_seq
+    query = page.query
+    wanted = page.filter
+    last_seq = cursor.last_seq
     rows: list[TaskRow] = []
     has_value = not query.omit_values
-    has_filter, budget = wanted != NO_FILTER, TASKS_PER_STEP * TASK_COST
+    has_filter = wanted != NO_FILTER
+    budget = TASKS_PER_STEP * TASK_COST
     has_conditions = query.state or query.claimant or page.after
     per_task, per_value_byte, per_err_byte = wanted.costs()
     while batch := _tasks_after(cached.runs, last_seq):

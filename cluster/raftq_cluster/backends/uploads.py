@@ -176,6 +176,7 @@ class Uploader:
             self._submit([part], partial(self._send_next, parts, last, sink))
 
     def _end(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
-        self._index, self._is_sending = index, False
+        self._index = index
+        self._is_sending = False
         call_sink(sink, index, outcomes)
         self._start_waiting()

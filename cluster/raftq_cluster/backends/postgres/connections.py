@@ -123,7 +123,8 @@ async def connect(database: Database) -> Connection:
 async def connect_to(database: Database, address: Address) -> Connection:
     """Connect to one address. Raises ``FAILURES``."""
     opened = await psycopg.AsyncConnection.connect(**address)
-    pid, timeout_ms = opened.info.backend_pid, database.server_timeout_ms
+    pid = opened.info.backend_pid
+    timeout_ms = database.server_timeout_ms
     connection = Connection(opened, database.statement_s, timeout_ms, has_session=database.listens)
     if database.listens and database.statement_s is not None:
         await connection.execute(_SET_SESSION.format(pid=pid, timeout_ms=timeout_ms))
@@ -180,9 +181,12 @@ class _Attempt:
             connection = await connect_to(database, self.address)
             self.rank = rank = await _rank_of(connection, database.schema)
             await check(connection)
-            self.connection, self.error, connection = connection, None, None
+            self.connection = connection
+            self.error = None
+            connection = None
         except (*FAILURES, UnicodeError, StartError) as error:
-            self.rank, self.error = rank, error
+            self.rank = rank
+            self.error = error
         finally:
             if connection is not None:
                 connection.close()

@@ -114,7 +114,8 @@ class Connection:
 
         The server infers the types of the parameters.
         """
-        libpq, name = self._libpq, self._prepared.get(sql)
+        libpq = self._libpq
+        name = self._prepared.get(sql)
         dumped = self._converter.dump_sequence(values, [_format_of(value) for value in values])
         libpq.enter_pipeline_mode()
         if not self._has_session and libpq.transaction_status == TransactionStatus.IDLE:
@@ -131,7 +132,8 @@ class Connection:
         """Call ``send`` and return the last result once the server is ready again, which means after any commit."""
         if self.is_closed:
             raise ConnectionError(_LOST)
-        libpq, results = self._libpq, list[PGresult]()
+        libpq = self._libpq
+        results: list[PGresult] = []
         try:
             send(*arguments)
             async with asyncio.timeout(self._timeout_s):

@@ -80,7 +80,8 @@ class Inbox:
 
     def restart(self) -> None:
         """Begin a sweep. Call this when the database server may have changed."""
-        self._cursor, self.may_have_tasks = Cursor(), True
+        self._cursor = Cursor()
+        self.may_have_tasks = True
 
     def request_sweep(self) -> None:
         """Make the next pass a sweep."""
@@ -95,7 +96,8 @@ class Inbox:
 
         ``peek`` calls the SQL function. ``load`` must leave room for more tasks.
         """
-        began_s, cursor = time.monotonic(), self._cursor
+        began_s = time.monotonic()
+        cursor = self._cursor
         if cursor.began is None and began_s >= self._next_sweep_s:
             cursor = self._cursor = Cursor()
         max_bytes = min(MAX_BYTES, self._validator.free_bytes(load))
@@ -162,7 +164,8 @@ def prepare(
 
 def decode_tasks(entry: bytes) -> list[op.Operation]:
     """Return the operations of an entry that consists of the ``segments`` of a batch."""
-    operations, offset = [], 0
+    operations = []
+    offset = 0
     while offset < len(entry):
         start = offset + _LENGTH.size
         offset = start + _LENGTH.unpack_from(entry, offset)[0]

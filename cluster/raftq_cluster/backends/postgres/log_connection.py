@@ -251,6 +251,8 @@ class LogConnection:
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
-        connection, self._connection, self._needs_marker = self._connection, None, True
+        connection = self._connection
+        self._connection = None
+        self._needs_marker = True
         if connection is not None:
             connection.close()

@@ -96,7 +96,8 @@ class Maintenance:
         if version != self._version:
             if is_recent:
                 return False
-            self._rows, self._version = await self._load(connection), version
+            self._rows = await self._load(connection)
+            self._version = version
         index = (await self._read(Time())).index
         if (index, version) != self._compared:
             queues = (await self._read(Queues((), (), sys.maxsize))).value
@@ -119,9 +120,11 @@ class Maintenance:
         rows = {queue.name: _row_of(queue) for queue in queues}
         changed = [row for name, row in rows.items() if row != self._rows.get(name)]
         changed += [(name,) for name in self._rows if name not in rows]
-        sql, version = f"SELECT {self._schema}.publish_queues($1, $2)", self._version
+        sql = f"SELECT {self._schema}.publish_queues($1, $2)"
+        version = self._version
         for first in range(0, len(changed), ROWS_PER_STATEMENT):
             page = changed[first : first + ROWS_PER_STATEMENT]
             objects = [dict(zip(_COLUMNS, row, strict=False)) for row in page]
             version = await connection.fetchval(sql, version, json.encode(objects).decode())
-        self._rows, self._version = rows, version
+        self._rows = rows
+        self._version = version

@@ -54,7 +54,8 @@ class Primary:
             # Abort pending connection attempts, because the old host may never answer.
             while self._attempts:
                 self._attempts.pop().reschedule(0)
-        self._address, self._searcher = host.address, host.connection
+        self._address = host.address
+        self._searcher = host.connection
         self.epoch = max(self.epoch, host.rank.epoch)
         if not self.cluster_id:
             sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {self.database.schema}.store"  # noqa: S608 - validated name

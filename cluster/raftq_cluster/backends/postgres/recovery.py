@@ -115,7 +115,8 @@ async def replace_log(connection: Connection, database: Database, replayed: Repl
     Raises:
         StartError: the log has changed since the replay. Nothing is written.
     """
-    schema, machine = database.schema, replayed.machine
+    schema = database.schema
+    machine = replayed.machine
     position = Position(replayed.last.log_index, uuid4())
     async with connection.transaction():
         await connection.execute(_LOCK.format(schema=schema))

@@ -97,7 +97,8 @@ async def check(connection: Connection, database: Database) -> None:
         StartError: the schema is missing or is too old. The message says what to do.
     """
     check_name(database.schema)
-    version, wanted = await version_of(connection, database.schema), latest_version()
+    version = await version_of(connection, database.schema)
+    wanted = latest_version()
     if not version:
         raise StartError(
             f"the database has no schema {database.schema}: create it with raftqd pg init"

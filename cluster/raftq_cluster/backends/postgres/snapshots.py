@@ -85,8 +85,10 @@ async def load(primary: Primary, progress: StartProgress | None = None) -> Loade
         UnusableLogError: the snapshot is damaged, or was written by a newer version.
         FAILURES, StartError: try again.
     """
-    database, connection = primary.database, await primary.connect()
-    restore, position = SnapshotRestore(NEWEST), START
+    database = primary.database
+    connection = await primary.connect()
+    restore = SnapshotRestore(NEWEST)
+    position = START
     try:
         with gc_paused():
             async with connection.transaction("ISOLATION LEVEL REPEATABLE READ"):
@@ -115,7 +117,8 @@ async def _parts(
     connection: Connection, schema: str, progress: StartProgress | None
 ) -> AsyncIterator[Any]:
     """Yield the rows of the snapshot, a few for each statement."""
-    sql, first = _LOAD.format(schema=schema), 0
+    sql = _LOAD.format(schema=schema)
+    first = 0
     count = await connection.fetchval(_PART_COUNT.format(schema=schema))
     while rows := await connection.fetch(sql, first, _PARTS_PER_STATEMENT):
         if progress is not None:
@@ -150,7 +153,9 @@ class SnapshotWriter:
 
     def note_loaded(self, index: int) -> None:
         """Record that the snapshot at ``index`` was loaded, and reset the estimated replay time."""
-        self._latest_index, self._replay_s, self._log_bytes = index, 0.0, 0
+        self._latest_index = index
+        self._replay_s = 0.0
+        self._log_bytes = 0
 
     def note_applied(self, seconds: float, entry_bytes: int, stored_bytes: int) -> None:
         """Record the size of an entry, how long it took to apply, and ``Machine.stored_bytes`` before it."""
@@ -160,11 +165,14 @@ class SnapshotWriter:
 
     def start(self, machine: Machine, position: Position) -> None:
         """Start writing a snapshot of the current state, which must be due."""
-        self._is_requested, self._retry_at_s = False, inf
+        self._is_requested = False
+        self._retry_at_s = inf
         # Only a snapshot from this index on frees the unused values, so another node's older one is not enough.
         if self._has_drained(machine):
             self._needed_index = position.log_index
-        self._replay_s, self._log_bytes, self._peak_stored_bytes = 0.0, 0, machine.stored_bytes
+        self._replay_s = 0.0
+        self._log_bytes = 0
+        self._peak_stored_bytes = machine.stored_bytes
         with gc_paused():
             snapshot = machine.snapshot(RECORDS)
             freeze_large_state(len(machine.tasks))
@@ -282,13 +290,15 @@ async def store(
         await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
     encode = FORMATS[log_format].encode_local_chunk
     sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
-    part, used = 0, set[int]()
+    part = 0
+    used: set[int] = set()
     for records in snapshot:
         used.update([row_id(stored) for _, stored in references.in_records(records)])
         for data in _encode_parts(records, encode):
             await connection.fetch(sql, position.log_index, part, position.id, log_format, data)
             part += 1
-    sql, ids = _VALUE_IDS.format(schema=schema), [-1]
+    sql = _VALUE_IDS.format(schema=schema)
+    ids = [-1]
     while ids := await connection.fetchval(sql, ids[-1], position.log_index, IDS_PER_STATEMENT):
         if unused := [id_ for id_ in ids if id_ not in used]:
             await connection.fetch(_MARK_UNUSED.format(schema=schema), unused, position.log_index)

@@ -91,7 +91,8 @@ class DiskSpace:
 
         That choice holds until the next call, because appends reduce every member's room equally.
         """
-        log, consensus = self._log, self._engine.consensus
+        log = self._log
+        consensus = self._engine.consensus
         unapplied_bytes = sum(log.sizes(max(applied + 1, log.first_index), log.last_index + 1))
         self._readings[id_] = _Reading(room_bytes, log.appended_bytes - unapplied_bytes, id_)
         readings = [
@@ -126,7 +127,8 @@ class DiskSpace:
         if room_bytes - self._growth * size_bytes >= self._floor:
             return True
         enough_bytes = min(max(self._floor, room_bytes + 1), room_bytes + self._segment_bytes)
-        voters, statuses = self._engine.consensus.voters, self._statuses
+        voters = self._engine.consensus.voters
+        statuses = self._statuses
         others = [
             statuses.report_of(id_).storage
             for id_ in voters

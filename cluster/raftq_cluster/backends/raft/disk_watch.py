@@ -70,7 +70,8 @@ class DiskWatch:
             self._statuses.tick()
 
     def _record_sync_times(self) -> None:
-        last_s, running_s = self._disk.last_sync_s, self._disk.sync_s()
+        last_s = self._disk.last_sync_s
+        running_s = self._disk.sync_s()
         self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
     def tick(self, *, lacks_snapshot: bool, is_started: bool) -> None:

@@ -78,7 +78,8 @@ class Engine:
         self._disk = disk
         self._applier = applier
         self._callbacks = callbacks
-        self._clock, self._freezes = environment.clock, environment.freezes
+        self._clock = environment.clock
+        self._freezes = environment.freezes
         self._random = environment.random
         self._monotonic = monotonic = environment.monotonic
         self._network = network
@@ -483,7 +484,8 @@ class Engine:
 
     def _append_queued(self) -> None:
         """Append the queued proposals, unless they should wait for more to share their entry (group commit)."""
-        queue, entries = self._forwarding.queue, self._config_log.memory
+        queue = self._forwarding.queue
+        entries = self._config_log.memory
         while queue.operations and not self._stop_reason:
             if (
                 (in_flight := self._in_flight())
@@ -497,7 +499,8 @@ class Engine:
 
     def _append_entry(self, proposals: list[Proposal]) -> None:
         """Append one entry with these proposals and the waiting claims that can take their tasks."""
-        was_frozen, now_ms = self._freezes.pop_freeze(), self.now_ms()
+        was_frozen = self._freezes.pop_freeze()
+        now_ms = self.now_ms()
         seed = self._random.getrandbits(64)
         encode_entry = self._formats[self._config_log.log_format].encode_entry
         self._group_commit.note_appended(len(proposals))
@@ -525,7 +528,8 @@ class Engine:
 
     def _apply(self) -> bool:
         """Apply committed entries for up to ``APPLY_S``, and return whether any were applied."""
-        applied, commit = self.core.last_applied, self.core.commit_index
+        applied = self.core.last_applied
+        commit = self.core.commit_index
         if applied >= commit or not self._can_apply():
             return False
         deadline = self._monotonic() + APPLY_S

@@ -133,7 +133,10 @@ class MemberStatuses:
 
     def advertise(self, http: str, text: str, workers: WorkersOf, warnings: WarningsOf) -> None:
         """Publish the addresses of this node's servers, the workers that are connected to them, and its warnings."""
-        self._http, self._text, self._workers, self._warnings = http, text, workers, warnings
+        self._http = http
+        self._text = text
+        self._workers = workers
+        self._warnings = warnings
         self.tick()
 
     def tick(self) -> None:
@@ -228,7 +231,9 @@ class MemberStatuses:
             self._engine.send(peer, self._status_update())
 
     def _parse_report(self, fields: dict[str, Any]) -> PeerStatus:
-        applied, max_format, up_ms = fields.get("applied"), fields.get("reads"), fields.get("up_ms")
+        applied = fields.get("applied")
+        max_format = fields.get("reads")
+        up_ms = fields.get("up_ms")
         return PeerStatus(
             applied=applied if isinstance(applied, int) else 0,
             http=_text_of(fields, "http"),
@@ -290,7 +295,8 @@ class MemberStatuses:
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of each member, in the order of the member list, and note changes of their disks."""
-        commit, clocks = self._engine.core.commit_index, self._clocks.latest
+        commit = self._engine.core.commit_index
+        clocks = self._clocks.latest
         return tuple(self._status(member, commit, clocks) for member in self._engine.members)
 
     def _status(self, member: Member, commit: int, clocks: ClockStates) -> MemberStatus:

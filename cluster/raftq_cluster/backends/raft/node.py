@@ -247,7 +247,9 @@ class RaftNode:
             segment_bytes=env.segment_bytes,
         )
         self.statuses.on_report = self._disk_space.on_report
-        me, engine, applier = self.identity.node_id, self.engine, self.applier
+        me = self.identity.node_id
+        engine = self.engine
+        applier = self.applier
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
         self.digests = DigestCheck(
             me, engine, applier, self.values, env.monotonic, self._on_diverged
@@ -263,7 +265,8 @@ class RaftNode:
         )
 
     def _set_up_membership(self, env: NodeEnvironment) -> None:
-        node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
+        node_id = self.identity.node_id
+        data_dir_id = self.identity.data_dir_id
         member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
         upgrade = FormatUpgrade(self.engine, self.statuses)
         self.membership = MembershipChanges(self.engine, self.rpc, upgrade, member, env.monotonic)
@@ -339,7 +342,8 @@ class RaftNode:
 
     async def _start(self) -> None:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
-        peer_handler, me = self._peer_handler, self.identity
+        peer_handler = self._peer_handler
+        me = self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
         peer_handler.check_membership = self._check_membership
         peer_handler.handle_request = self._join_handler.handle_request
@@ -458,7 +462,8 @@ class RaftNode:
         if self.applier.poison is None:
             return reason
         directory = self._files.data_dir.path.absolute()
-        old, new = shlex.quote(str(directory)), shlex.quote(f"{directory}-recovered")
+        old = shlex.quote(str(directory))
+        new = shlex.quote(f"{directory}-recovered")
         return self.applier.poison.with_remedy(f"--data-dir {old} --new-data-dir {new}")
 
     # --- members and their connections ---------------------------------------------------------
@@ -499,7 +504,8 @@ class RaftNode:
         return self.engine.send(peer, message)
 
     def _snapshot_sources(self) -> Sources:
-        formats, request = self.applier.formats, self._compactor.request_snapshot
+        formats = self.applier.formats
+        request = self._compactor.request_snapshot
         return Sources(self.value_reader, formats, self._in_thread, request, self.engine.fail)
 
     def _on_snapshot_delivered(self, peer: str, index: int) -> None:
@@ -569,7 +575,8 @@ class RaftNode:
 
     def load(self) -> Load:
         """Return how much memory and disk the state takes, and how much disk is left."""
-        machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
+        machine = self.applier.machine
+        file_bytes = self._files.store.inventory.total_bytes
         disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
         limits = self._disk_space.room(), self._others_max_memory
         rest = machine.overhead_bytes(), machine.rules, machine.seq
@@ -577,7 +584,8 @@ class RaftNode:
 
     def _check_other_members(self) -> None:
         """Find the voter with the least memory, and help the followers that lag because their disks are full."""
-        consensus, statuses = self.engine.consensus, self.statuses
+        consensus = self.engine.consensus
+        statuses = self.statuses
         limits = [
             NodeLimit(max_bytes, voter)
             for voter in consensus.voters
@@ -615,7 +623,8 @@ class RaftNode:
         self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
         if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
-        room_bytes, load = self.disk_left_bytes - self._min_disk_left_bytes, self.load()
+        room_bytes = self.disk_left_bytes - self._min_disk_left_bytes
+        load = self.load()
         self._disk_space.note_measured(
             room_bytes, self.applier.index, load.value_bytes // max(1, load.tasks)
         )

@@ -140,7 +140,8 @@ class GroupCommit:
         left_s = 0.0 if is_complete else self._deadline_s - self._monotonic()
         if left_s > 0:
             if not self._is_waiting:
-                self._is_waiting, self._queued_at_wait_start = True, queued
+                self._is_waiting = True
+                self._queued_at_wait_start = queued
             if self._timer is None:
                 self._timer = self._loop.call_later(left_s + TIMER_SLACK_S, self._on_timer)
             return True
@@ -217,7 +218,8 @@ class Pipeline:
         if not in_flight:
             self._advanced_s = now_s
         if has_stalled or not in_flight:
-            self._has_stalled, self._blocked_since_s = False, inf
+            self._has_stalled = False
+            self._blocked_since_s = inf
         return has_stalled
 
 

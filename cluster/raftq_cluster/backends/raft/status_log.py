@@ -61,7 +61,9 @@ class StatusLog:
         if leader:
             if leader != self._leader or self._is_leaderless:
                 _log.info("%s is the leader in term %d", leader, term)
-            self._leader, self._leader_seen_s, self._is_leaderless = leader, now_s, False
+            self._leader = leader
+            self._leader_seen_s = now_s
+            self._is_leaderless = False
         elif now_s - self._leader_seen_s >= LEADERLESS_S and not self._is_leaderless:
             self._is_leaderless = True
             voters = [member for member in members if member.is_voter]

@@ -113,8 +113,10 @@ class ClockMonitor:
         self._note_leader()
         round_trip_s = self._offsets.quorum_round_trip_s(self.engine.consensus.voters)
         self.engine.core.set_round_trip(min(round_trip_s, MAX_ROUND_TRIP_S))
-        verdict, previous_state = self.verdict(), self.latest.state_of(self._me)
-        self.latest, state = verdict, verdict.state_of(self._me)
+        verdict = self.verdict()
+        previous_state = self.latest.state_of(self._me)
+        self.latest = verdict
+        state = verdict.state_of(self._me)
         if state != previous_state:
             self._log_state_change(verdict, previous_state)
         self._check_log_time()

@@ -227,7 +227,8 @@ class DigestCheck:
         if comparison.machine is not self._applier.machine:
             return  # an installed snapshot has replaced the state that was digested
         consensus = self._engine.consensus
-        voters, leader = consensus.voters, consensus.leader
+        voters = consensus.voters
+        leader = consensus.leader
         is_final = is_final or all(voter in comparison.reported for voter in voters)
         verdict, is_by_majority = check_divergence(
             self._me, digests, voters, leader, is_final=is_final

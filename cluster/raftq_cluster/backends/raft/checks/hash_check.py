@@ -106,7 +106,8 @@ class HashCheck:
 
     def _broadcast_hash(self) -> None:
         applier = self._applier
-        self._sent_index, self._sent_s = applier.index, self._monotonic()
+        self._sent_index = applier.index
+        self._sent_s = self._monotonic()
         self._engine.consensus.broadcast(AppliedHash(applier.index, applier.machine.applied_hash))
 
     def _handle_pending(self) -> None:
@@ -147,7 +148,8 @@ class HashCheck:
 
     def _start_inquiry(self) -> None:
         """Ask all members for their hash at our applied index. Any earlier difference still shows at that index."""
-        index, machine = self._applier.index, self._applier.machine
+        index = self._applier.index
+        machine = self._applier.machine
         self._inquiry = _Inquiry(index, machine, reported={self._me: machine.applied_hash})
         self._inquiry_started_s = self._monotonic()
         self._engine.consensus.broadcast(AppliedHashRequest(index))
@@ -169,7 +171,8 @@ class HashCheck:
             self._inquiry = None  # an installed snapshot has replaced the state in question
             return
         consensus = self._engine.consensus
-        voters, leader = consensus.voters, consensus.leader
+        voters = consensus.voters
+        leader = consensus.leader
         verdict, is_by_majority = check_divergence(
             self._me, inquiry.reported, voters, leader, is_final=is_final
         )

@@ -81,7 +81,8 @@ class RollbackDetector:
             self._task = asyncio.create_task(self._save(), name="raft peer positions")
 
     async def _save(self) -> None:
-        changes, positions = self._positions.changes, dict(self._positions.known)
+        changes = self._positions.changes
+        positions = dict(self._positions.known)
         try:
             await self._in_thread(lambda: self._file.write(positions))
             self._saved_changes = changes

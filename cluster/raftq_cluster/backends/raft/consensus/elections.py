@@ -199,7 +199,8 @@ class Elections:
         is_outranked = candidate_log_end > local_log_end or candidate < self._me
         is_competing = self._pre_vote_term == request.term
         if is_granted and self._yielded_term < request.term and (is_outranked or not is_competing):
-            self._yielded_term, self._pre_vote_term = request.term, 0
+            self._yielded_term = request.term
+            self._pre_vote_term = 0
             self._retry_after(core, round_trips=2)
         if candidate_log_end < local_log_end and not is_leader_alive:
             # This node's log is newer, so it is the better candidate.

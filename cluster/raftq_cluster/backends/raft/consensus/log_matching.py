@@ -34,7 +34,8 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
         LostCommitsError: the message contradicts a committed entry.
     """
     _check_terms(append)
-    prev_index, rows = append.prev_index, append.rows
+    prev_index = append.prev_index
+    rows = append.rows
     if prev_index > log.last_index:
         return AppendCheck(verified=0, next=log.last_index + 1)
     if prev_index <= commit:

@@ -176,7 +176,8 @@ class Consensus:
         Returns None while the term is not on disk. Peers remember this pair: if ``last_position`` is ever lower, the
         data directory was rolled back (``peer_positions``).
         """
-        log, term = self._log, self.core.term
+        log = self._log
+        term = self.core.term
         if not log.vote_is_durable:
             return None
         verified = self._verified if self._following_term == term else 0
@@ -213,7 +214,8 @@ class Consensus:
 
     def _advance_commit(self) -> None:
         """Commit what a majority of the voters has on disk, once that includes an entry of this term (Raft, 5.4.2)."""
-        core, log = self.core, self._log
+        core = self.core
+        log = self._log
         match_indexes = [
             log.durable_index if peer == self.me else self.match_index(peer) for peer in self.voters
         ]
@@ -261,7 +263,8 @@ class Consensus:
             self.elections.send_queued(self.core)
 
     def _send_as_leader(self) -> None:
-        core, reads = self.core, self.reads
+        core = self.core
+        reads = self.reads
         # A new leader's commit index may be too low for a read until its no-op is committed (Raft thesis 6.4).
         if reads.is_waiting and core.commit_index >= core.noop_index:
             reads.begin_round(core.commit_index)
@@ -292,7 +295,8 @@ class Consensus:
 
     def _send_ack(self) -> None:
         """Acknowledge the entries that are verified and on disk, if there are new ones or the leader awaits a reply."""
-        log, append = self._log, self._last_append
+        log = self._log
+        append = self._last_append
         if append is None or append.term != self.core.term or not log.vote_is_durable:
             return
         match = min(self._verified, log.durable_index)
@@ -379,7 +383,9 @@ class Consensus:
             self.lacks_disk_space = not self._try_reserve(rows)
             if self.lacks_disk_space:
                 # Send no acknowledgement. It would make the leader resend the entries at once, in a busy loop.
-                rows, verified, append = (), 0, append._replace(wants_ack=False)
+                rows = ()
+                verified = 0
+                append = append._replace(wants_ack=False)
         if leader in self._connected:
             core.receive_append(leader, append.term, prev_index, rows)
             self._leader_seen_s = self._monotonic()
@@ -396,7 +402,8 @@ class Consensus:
         self._reply_to_append(leader, append, verified, retry_from)
 
     def _start_following(self, term: int) -> None:
-        self._following_term, self.lacks_disk_space = term, False
+        self._following_term = term
+        self.lacks_disk_space = False
         self._verified = self._acked = self._acked_read_round = 0
         self._last_append = None
 

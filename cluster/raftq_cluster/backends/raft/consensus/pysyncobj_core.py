@@ -80,8 +80,10 @@ class RaftCore:
         self._syncobj.observe(self._copy_fields)
 
     def _copy_fields(self, state: int, term: int, leader: Any, noop_index: int | None) -> None:
-        self.role, self.is_leader = ROLES[state], ROLES[state] == LEADER
-        self.term, self.noop_index = term, noop_index or 0
+        self.role = ROLES[state]
+        self.is_leader = ROLES[state] == LEADER
+        self.term = term
+        self.noop_index = noop_index or 0
         self.leader = "" if leader is None else leader.id
 
     def tick(self) -> None:

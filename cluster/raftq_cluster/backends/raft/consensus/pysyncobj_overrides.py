@@ -146,7 +146,8 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
             self.on_become_leader()
 
     def _awaits_durable_vote(self) -> bool:
-        term, state = getattr(self, FIELDS["term"]), getattr(self, FIELDS["state"])
+        term = getattr(self, FIELDS["term"])
+        state = getattr(self, FIELDS["state"])
         return bool(self._elected_term == term and ROLES[state] == CANDIDATE)
 
     def apply_log_entries(self) -> bool:

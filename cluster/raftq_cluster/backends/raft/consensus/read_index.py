@@ -195,6 +195,8 @@ class ReadIndex:
         for future in chain.from_iterable(groups):
             if not future.done():
                 future.set_exception(error)
-        self._new_reads, self._asked, self._applying = [], [], []
+        self._new_reads = []
+        self._asked = []
+        self._applying = []
         self._rounds.clear()
         self._requests.clear()

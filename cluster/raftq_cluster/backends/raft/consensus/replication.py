@@ -281,7 +281,8 @@ class Replication:
         )
         if not self._send(peer, message):
             return False
-        progress.sent_commit, progress.sent_round = commit, round_
+        progress.sent_commit = commit
+        progress.sent_round = round_
         return True
 
     def _next_batch(self, start: int) -> tuple[tuple[LogRow, ...], int]:

@@ -179,7 +179,8 @@ class ClusterAdmin:
 
     async def _replace(self, change: ReplaceMember) -> None:
         """Make the new node a voter, and then remove the old one."""
-        engine, replacement = self._engine, change.by
+        engine = self._engine
+        replacement = change.by
         if configuration.find(engine.members, change.id) is None:
             detail = f"node {change.id} is not a member of this cluster"
             raise RpcError("member_not_found", detail)

@@ -192,7 +192,8 @@ class Bootstrap:
 
     def _check_may_enter(self, response: FormedNode) -> None:
         """Raise ``StartError`` if this node was removed, has lost its data, or is not a member and cannot join."""
-        node_id, cluster = self._new_node.node_id, response.cluster_id
+        node_id = self._new_node.node_id
+        cluster = response.cluster_id
         is_member = configuration.find(decode_member_list(response.members), node_id) is not None
         if self._list_with_this_node(response) is not None:
             if not is_member:  # it was in the first list, and has been removed since

@@ -139,7 +139,8 @@ class MembershipChanges:
 
     def _is_address_outdated(self) -> bool:
         """Return whether the member list has a wrong address for this node. A single node needs no address."""
-        members, address = self._engine.members, self._member.peer
+        members = self._engine.members
+        address = self._member.peer
         if len(members) <= 1 or not address:
             return False
         listed = configuration.find(members, self._member.id)
@@ -294,7 +295,8 @@ class MembershipChanges:
         return configuration.apply_change(previous_list, change) != previous_list
 
     def _cluster_view(self) -> configuration.ClusterView:
-        engine, consensus = self._engine, self._engine.consensus
+        engine = self._engine
+        consensus = self._engine.consensus
         others = consensus.peers()
         commit = engine.core.commit_index
         return configuration.ClusterView(

@@ -159,7 +159,8 @@ def _write_store(
     files: Files, directory: Path, survivor: Survivor, identity: NodeIdentity, members: Members
 ) -> None:
     """Write a snapshot of the state with its value files, an empty log, and a vote file with the snapshot's term."""
-    state, term = survivor.state, survivor.term
+    state = survivor.state
+    term = survivor.term
     store = Store.open(files, directory, identity.seed)
     try:
         meta = encode_snapshot_meta(members, state.machine.rules)

@@ -50,7 +50,8 @@ class JoinHandler:
         )
 
     def _describe_node(self) -> FormedNode:
-        identity, engine = self._identity, self._engine
+        identity = self._identity
+        engine = self._engine
         current_members = encode_members(engine.members)
         return FormedNode(
             cluster_id=identity.cluster_id,

@@ -124,7 +124,9 @@ class Applier:
 
     def replace(self, machine: Machine, index: int, members: tuple[Member, ...]) -> None:
         """Replace the state with that of a snapshot, and notify the listener of all claimable tasks."""
-        self.machine, self.index, self.members = machine, index, members
+        self.machine = machine
+        self.index = index
+        self.members = members
         self._appended.clear()  # otherwise the cached entries that the snapshot covers would leak
         self._chains_from = index
         self._record_chain()

@@ -190,7 +190,8 @@ class ProposalForwarding:
         Unsent proposals fail with ``unavailable``, and sent proposals with ``outcome_unknown``. While the leader is
         alive, an outage does not fail sent proposals above ``LARGE_BYTES``.
         """
-        now_s, local = self._monotonic(), self._local_proposals
+        now_s = self._monotonic()
+        local = self._local_proposals
         if self.is_idle or now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:
             return
         self._last_expiry_check_s = now_s

@@ -198,7 +198,8 @@ class ProposalQueue:
             next_size = size + len(proposals[0].data)
             if taken and (next_operations > MAX_ENTRY_OPERATIONS or next_size > MAX_ENTRY_BYTES):
                 break
-            operations, size = next_operations, next_size
+            operations = next_operations
+            size = next_size
             taken.append(proposals.popleft())
         self.operations -= operations
         self.bytes -= size

@@ -193,7 +193,8 @@ class Compactor:
 
     def discard_log(self, index: int) -> None:
         """Discard the entries up to ``index`` that the last snapshot covers, unless a follower still needs one."""
-        log, needed = self._wal.memory, self._needed_from()
+        log = self._wal.memory
+        needed = self._needed_from()
         index = max(min(index, self._last_index), log.base_index)
         if not self._is_suspended and (needed is None or needed > index):
             self._wal.compact_before(index + 1)
@@ -349,7 +350,9 @@ class Compactor:
 
     def _can_free_value_files(self) -> bool:
         """Return whether so many values on disk were deleted that looking for unused files is worth a snapshot."""
-        inventory, applier, limits = self._store.inventory, self._applier, self._limits
+        inventory = self._store.inventory
+        applier = self._applier
+        limits = self._limits
         if not inventory.total_bytes:
             return False
         bound = max(
@@ -449,12 +452,15 @@ class Compactor:
         awaited = self._awaited
         is_frequent = self._is_replay_worth_saving()
         index, term = applier.index, self._wal.memory.term_at(applier.index)
-        value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
+        value_bytes = self._value_bytes()
+        estimated_bytes = self._raw_estimate_bytes()
         transfer_bytes = self._transfer_bytes()
-        operations, cpu_s = applier.operations, applier.cpu_s
+        operations = applier.operations
+        cpu_s = applier.cpu_s
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
-        usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
+        usage = self._store.inventory.begin_snapshot(index)
+        self._is_requested = False
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
         with gc_paused():  # the garbage collector must not scan the long lists that this makes
             records = applier.machine.snapshot(self._records_per_slice())
@@ -472,7 +478,8 @@ class Compactor:
             self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
             self._last_estimate_bytes = transfer_bytes
-            self._last_operations, self._last_cpu_s = operations, cpu_s
+            self._last_operations = operations
+            self._last_cpu_s = cpu_s
             if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
@@ -524,7 +531,8 @@ class Compactor:
 
         No entry below ``lowest`` is kept.
         """
-        wal, limits = self._wal, self._limits
+        wal = self._wal
+        limits = self._limits
         # Keep more entries when snapshots are frequent, because the next leader may need them for an offline member.
         if is_frequent:
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)

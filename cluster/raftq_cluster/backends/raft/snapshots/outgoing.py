@@ -107,7 +107,8 @@ class OutgoingSnapshot:
         pieces = self._pieces
         if self._position > self._end:  # the follower has started over
             pieces.clear()
-            self._position, self._sections = 0, _read_sections(self._file, self._sources.formats)
+            self._position = 0
+            self._sections = _read_sections(self._file, self._sources.formats)
         while pieces and self._position + _size_of(pieces[0]) <= self._end:
             # Skip a piece that the follower already has.
             self._position += _size_of(pieces.popleft())

@@ -54,12 +54,14 @@ class Purger:
 
     async def purge(self) -> None:
         """See ``Backend.purge``."""
-        wal, inventory = self._store.wal, self._store.inventory
+        wal = self._store.wal
+        inventory = self._store.inventory
         # Wait for disk space. Otherwise the new segment could take the space of the snapshot that frees the old
         # segment.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
-            segment, last_index = wal.begin_segment(), wal.memory.last_index
+            segment = wal.begin_segment()
+            last_index = wal.memory.last_index
             self._wake()
             # Another leader may truncate the entries that are not committed yet.
             await self._until(lambda: self._applier.index >= min(last_index, wal.memory.last_index))
@@ -79,7 +81,8 @@ class Purger:
         # That file may contain a value that was deleted meanwhile.
         await self._spiller.finish_file()
         usage = await self._compactor.next_snapshot()
-        partly_used, garbage = inventory.partly_used(usage), set(inventory.garbage)
+        partly_used = inventory.partly_used(usage)
+        garbage = set(inventory.garbage)
         self._compactor.discard_log(last_index)  # try this early, to free disk space
         remaining = set(partly_used)
         while remaining := remaining & inventory.in_use:

@@ -105,7 +105,8 @@ class SnapshotSender:
             self.failure.clear()
 
     def _begin_or_continue(self, peer: str, term: int) -> None:
-        stream, now_s = self._streams.get(peer), self._monotonic()
+        stream = self._streams.get(peer)
+        now_s = self._monotonic()
         if stream is not None and stream.reader.info.index < self._base_index():
             _log.info(
                 "the log was compacted past the snapshot for %s: sending a newer snapshot", peer
@@ -153,7 +154,8 @@ class SnapshotSender:
         stream = self._streams.get(peer)
         if stream is None or ack.term != term:
             return
-        info, size = stream.reader.info, stream.reader.size
+        info = stream.reader.info
+        size = stream.reader.size
         if (ack.snapshot_index, ack.snapshot_term) != (info.index, info.term):
             return
         if ack.offset >= size:
@@ -177,7 +179,8 @@ class SnapshotSender:
         self._fill_window(peer, stream, term)
 
     def _finish(self, peer: str, stream: _Stream) -> None:
-        info, seconds = stream.reader.info, self._monotonic() - stream.began_s
+        info = stream.reader.info
+        seconds = self._monotonic() - stream.began_s
         self.forget(peer)
         self.sent += 1
         _log.info("%s has the snapshot of entry %d after %.1f s", peer, info.index, seconds)
@@ -196,7 +199,8 @@ class SnapshotSender:
 
     def _send_bytes(self, peer: str, stream: _Stream, term: int, offset: int, size: int) -> int:
         """Send up to ``size`` bytes, and return how many. That is 0 if they are not read yet or cannot be sent."""
-        reader, info = stream.reader, stream.reader.info
+        reader = stream.reader
+        info = stream.reader.info
         stream.last_activity_s = self._monotonic()
         data = reader.read_at(offset, size)
         chunk = SnapshotChunk(term, info.index, info.term, reader.size, offset, data)

@@ -129,7 +129,8 @@ class MemoryLog:
         first = self._entries[self._position(start)][1]
         if not isinstance(first, Paged):
             return []
-        run, span_bytes = [first], first.size
+        run = [first]
+        span_bytes = first.size
         for position in range(self._position(start) + 1, len(self._entries)):
             data = self._entries[position][1]
             span_bytes += len(data)

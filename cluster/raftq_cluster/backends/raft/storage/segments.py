@@ -272,7 +272,8 @@ class SegmentWriter:
         self._written = self._end
 
     def _encode_batch(self) -> bytes:
-        self._marked, self._written_floor = self.synced, self.floor
+        self._marked = self.synced
+        self._written_floor = self.floor
         self._marked_commit_index = self.commit_index
         mark = pack_mark(self.synced, self.floor, self.commit_index, self._seed ^ self._written)
         return mark + b"".join(self._parts)
@@ -280,14 +281,16 @@ class SegmentWriter:
     def begin_sync(self) -> tuple[tuple[File, ...], tuple[Path, ...]]:
         """Flush, and return the files and directories to sync. Raises as ``flush`` does."""
         self.flush()
-        self._syncing_end, self._syncing_floor = self.end, self._written_floor
+        self._syncing_end = self.end
+        self._syncing_floor = self._written_floor
         is_directory_dirty, self._is_directory_dirty = self._is_directory_dirty, False
         directories = (self._directory.directory,) if is_directory_dirty else ()
         return (*self._full_segments, self._file), directories
 
     def end_sync(self) -> None:
         """Record that the files returned by ``begin_sync`` are synced, and close the full segments among them."""
-        self.synced, self.durable_floor = self._syncing_end, self._syncing_floor
+        self.synced = self._syncing_end
+        self.durable_floor = self._syncing_floor
         # Segments that became full during the sync stay open for the next one.
         oldest_open_number = self._number - len(self._full_segments)
         synced_count = self.synced.segment - oldest_open_number

@@ -197,7 +197,8 @@ class SnapshotReader:
         Raises:
             CorruptError: bytes are damaged or missing. Discard the chunks that were already yielded.
         """
-        offset, digest = self._first_frame, self._header_digest.copy()
+        offset = self._first_frame
+        digest = self._header_digest.copy()
         for _ in range(self._chunk_count):
             frame = self._file.read(_FRAME.size, offset)
             chunk = self._read_chunk(frame, offset)
@@ -318,9 +319,11 @@ class ReceivedSnapshot:
         header = yield _HEADER.size
         header += yield min(_HEADER.unpack(header)[2], MAX_CONFIG_BYTES)
         _check_header(header, (yield _CRC.size), self.info, self._path)
-        config, digest = header[_HEADER.size :], hashlib.blake2b(header, digest_size=16)
+        config = header[_HEADER.size :]
+        digest = hashlib.blake2b(header, digest_size=16)
         self._writer = writer = SnapshotWriter(self._files, self._path, self.info, config)
-        chunk_count, frames_end = 0, writer.size
+        chunk_count = 0
+        frames_end = writer.size
         while any(frame := (yield _FRAME.size)):
             size, crc = _FRAME.unpack(frame)
             chunk = (yield size) if size <= MAX_CHUNK_BYTES else b""
@@ -328,7 +331,8 @@ class ReceivedSnapshot:
                 raise CorruptError(self._path, frames_end, "a chunk is damaged")
             writer.write((yield from self._attachments.rewrite(config, chunk)))
             digest.update(frame)
-            chunk_count, frames_end = chunk_count + 1, frames_end + _FRAME.size + size
+            chunk_count = chunk_count + 1
+            frames_end = frames_end + _FRAME.size + size
         writer.value_bytes = self.size - (frames_end + _FRAME.size + _TRAILER.size + _CRC.size)
         trailer = yield _TRAILER.size + _CRC.size
         if writer.value_bytes < 0 or trailer != _pack_trailer(

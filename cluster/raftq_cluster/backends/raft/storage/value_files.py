@@ -204,7 +204,9 @@ class ValueFiles:
 
         The CRCs of the values are not checked.
         """
-        data, records, offset = self.content(number), list[ValueRecord](), 0
+        data = self.content(number)
+        records: list[ValueRecord] = []
+        offset = 0
         while offset + _HEAD.size <= len(data):
             id_bytes, size, id_crc = _HEAD.unpack_from(data, offset)
             start = offset + _HEAD.size + id_bytes

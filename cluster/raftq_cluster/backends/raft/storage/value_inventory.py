@@ -33,7 +33,8 @@ class Usage:
         self.head_bytes_by_file: dict[int, int] = {}  # the size of these values' record headers
 
     def add(self, references: Iterable[tuple[str, Stored]]) -> None:
-        used, heads = self.bytes_by_file, self.head_bytes_by_file
+        used = self.bytes_by_file
+        heads = self.head_bytes_by_file
         for id_, stored in references:
             number = stored.file
             used[number] = used.get(number, 0) + len(stored)
@@ -68,7 +69,8 @@ class ValueInventory:
     def add(self, number: int, size: int) -> None:
         """Record a durable file. Tasks must get their references before the next snapshot can begin."""
         self._clock += 1
-        self._sizes[number], self._added_at[number] = size, self._clock
+        self._sizes[number] = size
+        self._added_at[number] = self._clock
         self.total_bytes += size
         self.has_files = True
 
@@ -114,7 +116,8 @@ class ValueInventory:
 
     def partly_used(self, usage: Usage) -> set[int]:
         """Return the files that are not garbage, but contain a value that the snapshot does not reference."""
-        values, heads = usage.bytes_by_file, usage.head_bytes_by_file
+        values = usage.bytes_by_file
+        heads = usage.head_bytes_by_file
         older = self.in_use & usage.older_files
         return {n for n in older if values.get(n, 0) + heads.get(n, 0) != self._sizes[n]}
 
@@ -173,7 +176,8 @@ class ValueInventory:
 
     def deletable(self) -> list[int]:
         """Return the garbage that no hold protects. It is returned again until ``note_deleted`` is called."""
-        holds, added_at = self._holds.items(), self._added_at
+        holds = self._holds.items()
+        added_at = self._added_at
         return [
             number
             for number, since in self._garbage_since.items()

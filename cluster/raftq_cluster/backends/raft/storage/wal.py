@@ -246,7 +246,8 @@ class WriteAheadLog:
         self._page_out()
 
     def _page_out(self) -> None:
-        resident, limits = self._resident, self._paging
+        resident = self._resident
+        limits = self._paging
         while self._resident_bytes > limits.applied_bytes:
             index = resident[0].index
             is_needed = index > self._applied_index
@@ -284,7 +285,8 @@ class WriteAheadLog:
             data = file.read(run[-1].offset + RECORD_HEADER_BYTES + run[-1].size - start, start)
         finally:
             file.close()
-        seed, bodies = self._directory.seed(segment), []
+        seed = self._directory.seed(segment)
+        bodies = []
         for paged in run:
             # The CRC's seed depends on the record's offset in the file, but ``parse_record`` XORs in its offset in
             # ``data``. So cancel that offset, and XOR in the file offset instead.

@@ -127,7 +127,8 @@ def _end_of(kept: list[SegmentScan]) -> Position | None:
 
 def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> SegmentScan:
     """Parse one segment, and classify whatever follows its last intact record."""
-    path, seed = directory.path(number), directory.seed(number)  # ``seed`` is for the checksums
+    path = directory.path(number)
+    seed = directory.seed(number)  # ``seed`` is for the checksums
     file = directory.files.open(path)
     try:
         data = file.read(file.size(), 0)
@@ -137,7 +138,8 @@ def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> Segment
     records: list[Record] = []
     paged: dict[int, Paged] = {}
     if header is None:
-        end, unreadable = 0, DamagedRange(0, SEGMENT_HEADER_BYTES)
+        end = 0
+        unreadable = DamagedRange(0, SEGMENT_HEADER_BYTES)
     else:
         end = SEGMENT_HEADER_BYTES
         while isinstance(record := parse_record(data, end, seed), Record):

@@ -82,11 +82,9 @@ def _records(directory: LogDirectory) -> Iterator[Record | None]:
             data = _readable_content(file)
         if number - 1 not in numbers:
             yield None
-        seed, offset, used_bytes = (
-            directory.seed(number),
-            SEGMENT_HEADER_BYTES,
-            len(data.rstrip(b"\0")),
-        )
+        seed = directory.seed(number)
+        offset = SEGMENT_HEADER_BYTES
+        used_bytes = len(data.rstrip(b"\0"))
         while offset < used_bytes:
             record = parse_record(data, offset, seed)
             if isinstance(record, Record):

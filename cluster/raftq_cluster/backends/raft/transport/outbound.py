@@ -102,7 +102,8 @@ class HelloReplyCheck:
         self, accepted: HelloAccepted, certificate: dict[str, Any], *, knows_secret: bool
     ) -> None:
         """Raise ``PeerError`` if the peer must not be used."""
-        address, hello = self._address, self._hello
+        address = self._address
+        hello = self._hello
         self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
         if _is_relayed(address, accepted.address):
             raise PeerError(f"another program relays connections to {accepted.address}")

@@ -30,7 +30,9 @@ class ShardGate:
         is_banned: Callable[[str], bool],
         credentials: Callable[[], object],
     ) -> None:
-        self.trust, self.serve, self.credentials = trust, serve, credentials
+        self.trust = trust
+        self.serve = serve
+        self.credentials = credentials
         self._is_banned = is_banned
 
     def refusal(self, node_id: str) -> str:

@@ -67,7 +67,8 @@ class ValueReader(ValueSource):
         return self.inventory.held(includes_future=includes_future)
 
     def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        hold, task = self.inventory.take_hold(), asyncio.create_task(work, name="raft value read")
+        hold = self.inventory.take_hold()
+        task = asyncio.create_task(work, name="raft value read")
         self._tasks[task] = None
 
         def on_done(_task: object) -> None:
