@@ -46,7 +46,8 @@ DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
     RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';
 END IF; END $$;
 SET statement_timeout = {timeout_ms}; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = '60s';
-SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; SET tcp_user_timeout = '30s'
+SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; \
+SET tcp_user_timeout = '30s'
 """
 
 # Asks the server whether it is read-only. libpq's ``target_session_attrs`` is not enough: it trusts the startup
@@ -54,7 +55,8 @@ SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalive
 _HELLO: Final = """
 SELECT current_setting('transaction_read_only')::boolean,
     EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'log') AND EXISTS (
-        SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = $1 AND proname = 'check_server')
+        SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
+WHERE nspname = $1 AND proname = 'check_server')
 """
 _RANK: Final = (
     "SELECT epoch, server <> {schema}.server() FROM {schema}.log ORDER BY index DESC LIMIT 1"

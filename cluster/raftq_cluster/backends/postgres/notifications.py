@@ -203,9 +203,15 @@ class Peers:
         """
         schema = self._database.schema
         if self._reader.insert_limits().full_prefixes:
-            yield f"tasks that were inserted by SQL wait for a storage quota: see full_prefixes in the table {schema}.store"
+            yield (
+                "tasks that were inserted by SQL wait for a storage quota:"
+                f" see full_prefixes in the table {schema}.store"
+            )
         if self._has_rejected:
-            yield f"tasks that were inserted by SQL are invalid: inspect and delete the rows of the table {schema}.rejected"
+            yield (
+                "tasks that were inserted by SQL are invalid:"
+                f" inspect and delete the rows of the table {schema}.rejected"
+            )
 
     def note_appended(self) -> None:
         """Schedule a notification to the other nodes that there is a new entry."""

@@ -58,7 +58,10 @@ class Primary:
         self._searcher = host.connection
         self.epoch = max(self.epoch, host.rank.epoch)
         if not self.cluster_id:
-            sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {self.database.schema}.store"  # noqa: S608 - validated name
+            sql = (
+                "SELECT cluster_id, current_setting('synchronous_commit')"  # noqa: S608 - validated name
+                f" FROM {self.database.schema}.store"
+            )
             ((self.cluster_id, commit),) = await host.connection.fetch(sql)
             self.durability = f"postgres (synchronous_commit = {commit})"
         return host.connection

@@ -29,7 +29,8 @@ _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
 # Avoids CREATE SCHEMA IF NOT EXISTS, which needs the privilege CREATE on the database even if the schema exists.
 _CREATE_SCHEMA: Final = """\
-DO $$ BEGIN IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') THEN CREATE SCHEMA {schema}; END IF; END $$;
+DO $$ BEGIN IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') \
+THEN CREATE SCHEMA {schema}; END IF; END $$;
 """
 
 

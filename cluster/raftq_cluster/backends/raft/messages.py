@@ -243,7 +243,8 @@ class StateDigestRequest(NamedTuple):
 
 
 Message: TypeAlias = (
-    AppendEntries | AppendAck | AppendReject | HeartbeatAck | HigherTerm | PreVoteRequest | PreVoteReply | VoteRequest | VoteReply | TimeoutNow
+    AppendEntries | AppendAck | AppendReject | HeartbeatAck | HigherTerm
+    | PreVoteRequest | PreVoteReply | VoteRequest | VoteReply | TimeoutNow
     | ForwardProposals | ProposalsRejected | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck
     | StatusUpdate | RpcRequest | RpcReply | AppliedHash | AppliedHashRequest
     | StateDigest | StateDigestRequest | ClaimWaits

@@ -209,7 +209,8 @@ DECLARE
     v_new text := nullif(raftq.server(), last_server);
 BEGIN
     IF v_new IS NULL AND last_epoch < seen_epoch THEN
-        RAISE EXCEPTION 'another server has taken over from this one; if you went back to it on purpose, restart the node'
+        RAISE EXCEPTION
+            'another server has taken over from this one; if you went back to it on purpose, restart the node'
             USING ERRCODE = 'RQ005';
     ELSIF v_new IS NOT NULL THEN
         PERFORM raftq.check_restored();
@@ -296,12 +297,14 @@ DECLARE
     v_to bytea;
 BEGIN
     IF seen IS NOT NULL THEN
-        v_keys := ARRAY(SELECT k FROM (SELECT k FROM raftq.committed_since(seen::pg_snapshot) k LIMIT max_rows + 1) n ORDER BY k);
+        v_keys := ARRAY(
+            SELECT k FROM (SELECT k FROM raftq.committed_since(seen::pg_snapshot) k LIMIT max_rows + 1) n ORDER BY k);
     END IF;
     IF seen IS NULL OR cardinality(v_keys) > max_rows THEN
         -- The pass ends at the present, or at a visible row with a later time.
         last_key := coalesce(
-            (SELECT i.key FROM raftq.inbox i WHERE i.key > int8send(v_now_us) AND i.key <= last_key ORDER BY i.key DESC LIMIT 1),
+            (SELECT i.key FROM raftq.inbox i WHERE i.key > int8send(v_now_us) AND i.key <= last_key
+                ORDER BY i.key DESC LIMIT 1),
             least(last_key, int8send(v_now_us)));
         v_is_large := pg_relation_size('raftq.inbox') > 16 * max_bytes;
         v_us := ('x' || encode(substr(after_key, 1, 8), 'hex'))::bit(64)::bigint;
@@ -333,7 +336,8 @@ END $$;
 
 -- Takes the lock for writing to a table, and returns whether it could. CREATE INDEX, for example, prevents that. The
 -- timeout is long enough for autovacuum to give up its lock.
-CREATE FUNCTION raftq.try_lock(relation regclass) RETURNS boolean LANGUAGE plpgsql VOLATILE SET lock_timeout = '500ms' AS $$
+CREATE FUNCTION raftq.try_lock(relation regclass) RETURNS boolean
+LANGUAGE plpgsql VOLATILE SET lock_timeout = '500ms' AS $$
 BEGIN
     EXECUTE format('LOCK TABLE %s IN ROW EXCLUSIVE MODE', relation);
     RETURN true;
@@ -467,7 +471,8 @@ BEGIN
         END IF;
     END IF;
     IF last.format > reads_format THEN
-        RAISE EXCEPTION 'the log has format %, and this node knows up to %', last.format, reads_format USING ERRCODE = 'RQ004';
+        RAISE EXCEPTION 'the log has format %, and this node knows up to %', last.format, reads_format
+            USING ERRCODE = 'RQ004';
     END IF;
     v_now_ms := floor(extract(epoch FROM clock_timestamp()) * 1000);
     IF v_new_server IS NOT NULL THEN
@@ -480,20 +485,23 @@ BEGIN
         ELSE
             last.index := last.index + 1;
             INSERT INTO raftq.log VALUES (
-                last.index, coalesce(test_ms, v_now_ms), last.server, last.epoch, 2, last.format, false, gen_random_uuid(), '');
+                last.index, coalesce(test_ms, v_now_ms), last.server, last.epoch, 2, last.format, false,
+                gen_random_uuid(), '');
         END IF;
     END IF;
     v_now_ms := coalesce(test_ms, v_now_ms);
     IF v_now_ms > deadline_ms THEN
         last.index := last.index + 1;
-        INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 7, last.format, false, marker_id, '');
+        INSERT INTO raftq.log VALUES (
+            last.index, v_now_ms, last.server, last.epoch, 7, last.format, false, marker_id, '');
     END IF;
     IF task_keys IS NOT NULL THEN
         v_tasks := raftq.take(task_keys, task_segments, task_reasons);
     END IF;
     IF v_tasks IS NOT NULL THEN
         last.index := last.index + 1;
-        INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 1, last.format, false, gen_random_uuid(), v_tasks);
+        INSERT INTO raftq.log VALUES (
+            last.index, v_now_ms, last.server, last.epoch, 1, last.format, false, gen_random_uuid(), v_tasks);
     END IF;
     last.index := last.index + 1;
     INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch,
@@ -590,7 +598,9 @@ CREATE FUNCTION raftq.check_name(what text, name text, max_bytes integer) RETURN
 BEGIN
     -- The second pattern has Unicode's separators, format characters and private use area.
     IF octet_length(name) NOT BETWEEN 1 AND max_bytes OR name ~ E'[\\u0001-\\u0020\\u007f-\\u00a0]'
-            OR name ~ E'[\\u00ad\\u061c\\u1680\\u180e\\u2000-\\u200f\\u2028-\\u202f\\u205f-\\u206f\\u3000\\ue000-\\uf8ff\\ufeff]' THEN
+        OR name ~
+        E'[\\u00ad\\u061c\\u1680\\u180e\\u2000-\\u200f\\u2028-\\u202f\\u205f-\\u206f\\u3000\\ue000-\\uf8ff\\ufeff]'
+    THEN
         RAISE EXCEPTION 'raftq: % has 1 to % bytes, and no space or control character', what, max_bytes
             USING ERRCODE = 'invalid_parameter_value';
     END IF;
@@ -598,7 +608,8 @@ END $$;
 
 -- Raises an error for the usual mistakes in the fields of a task, while the caller can still handle it. The node that
 -- takes the task from the inbox runs all checks of the API, so nothing depends on this function being complete.
-CREATE FUNCTION raftq.check_task(task jsonb, delay_ms bigint, json_text text) RETURNS void LANGUAGE plpgsql IMMUTABLE AS $$
+CREATE FUNCTION raftq.check_task(task jsonb, delay_ms bigint, json_text text) RETURNS void
+LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     max_duration_ms constant bigint := 315360000000;  -- ten years
     v_queue text := coalesce(task->>'queue', '');
@@ -648,7 +659,8 @@ BEGIN
     WHERE (p.pattern = queue OR (right(p.pattern, 1) = '*' AND starts_with(queue, left(p.pattern, -1))))
         AND pg_has_role(caller, to_regrole(quote_ident(p.role)), 'USAGE');
     IF v_may_change IS NULL THEN
-        RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue USING ERRCODE = 'insufficient_privilege',
+        RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue
+            USING ERRCODE = 'insufficient_privilege',
             HINT = format('To allow it, run: INSERT INTO raftq.permission VALUES (%L, %L)', caller, queue);
     END IF;
     IF strpos(queue, '/raftq-schedules') > 0 THEN
@@ -728,7 +740,8 @@ CREATE FUNCTION raftq.insert(
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
-            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
+            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt,
+            'group', nullif(task_group, ''),
             'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
             'kind', nullif(kind, 'task'), 'options_from', nullif(options_from, 'record')),
         delay_ms, convert_to(value::text, 'UTF8'), value::text, job_header, wake);
@@ -744,7 +757,8 @@ CREATE FUNCTION raftq.insert_bytes(
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
-            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
+            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt,
+            'group', nullif(task_group, ''),
             'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
             'kind', nullif(kind, 'task'), 'options_from', nullif(options_from, 'record')),
         delay_ms, value, NULL, job_header, wake);

@@ -130,7 +130,8 @@ class ClusterAdmin:
             if not await self._wait_until_listed(response.node_id):
                 raise RpcError(
                     "change_refused",
-                    f"node {response.node_id} is not in the member list: if it was removed, it needs a new data directory",
+                    f"node {response.node_id} is not in the member list:"
+                    " if it was removed, it needs a new data directory",
                 )
             return response.node_id
         # ``response.initial`` is set if the node was started with ``--initial-cluster``.

@@ -39,7 +39,15 @@ def _ignore_miss(_index: int) -> None:
 class MemoryLog:
     """Consecutive entries after a base. Reading an index that is not held raises ``IndexError``."""
 
-    __slots__ = ("_entries", "appended_bytes", "base_index", "base_term", "data_bytes", "last_index", "on_miss")  # fmt: skip
+    __slots__ = (
+        "_entries",
+        "appended_bytes",
+        "base_index",
+        "base_term",
+        "data_bytes",
+        "last_index",
+        "on_miss",
+    )
 
     def __init__(self) -> None:
         self.appended_bytes = 0

@@ -50,7 +50,8 @@ class FrameReader:
             if not 0 < size <= min(self.limit, MAX_FRAME_BYTES):
                 if size >> 16 == TLS_HANDSHAKE:  # a TLS header, misread as a length
                     raise PeerError(
-                        "the other node uses TLS, and this one does not: give --peer-cert, --peer-key and --peer-ca to all nodes"
+                        "the other node uses TLS, and this one does not:"
+                        " give --peer-cert, --peer-key and --peer-ca to all nodes"
                     )
                 limit = min(self.limit, MAX_FRAME_BYTES)
                 raise PeerError(f"a frame of {size} bytes; the limit is {limit}, and the minimum 1")
