@@ -167,8 +167,8 @@ class SnapshotWriter:
         """Start writing a snapshot of the current state, which must be due."""
         self._is_requested = False
         self._retry_at_s = inf
-        # Only a snapshot from this index on frees the unused values, so another node's older one is not enough.
         if self._has_drained(machine):
+            # Only a snapshot from this index on frees the unused values, so another node's older one is not enough.
             self._needed_index = position.log_index
         self._replay_s = 0.0
         self._log_bytes = 0

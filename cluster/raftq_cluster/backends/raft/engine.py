@@ -96,13 +96,11 @@ class Engine:
         self._outage = ""  # see ``set_outage``
         self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
-
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
         versions = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
         log = ConfigLog(disk, applier.members, self._on_members_changed, **versions)
-        # Wraps ``disk``, and tracks the member list and the log format that its entries set.
-        self._config_log = log
+        self._config_log = log  # wraps ``disk``, and tracks the member list and the log format
         self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
         self.core = consensus.core
         self.process = process = self._random.getrandbits(63)  # differs at each start of the node

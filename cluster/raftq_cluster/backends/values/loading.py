@@ -236,8 +236,8 @@ class ValueLoader:
             if self._reader.is_damaged(id_, stored):
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
-        # The failure is temporary: the task has changed, or the read got no file descriptor, connection or slot.
         if missing:
+            # The failure is temporary: the task has changed, or the read got no file descriptor, connection or slot.
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
 
 

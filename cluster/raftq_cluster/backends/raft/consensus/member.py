@@ -59,8 +59,7 @@ class Consensus:
         self._monotonic = environment.monotonic
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
-        # True if the leader's last entries were dropped for lack of disk space.
-        self.lacks_disk_space = False
+        self.lacks_disk_space = False  # the leader's last entries were dropped for lack of space
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,

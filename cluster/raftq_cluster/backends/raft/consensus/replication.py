@@ -243,8 +243,8 @@ class Replication:
     ) -> None:
         """Send as many entries as the window allows. If none are sent and a heartbeat is due, send the heartbeat."""
         log = self._log
-        # No snapshot is needed any more, because the log has entry ``next``.
         if progress.state == SNAPSHOT:
+            # No snapshot is needed any more, because the log has entry ``next``.
             progress.state = PROBE
         while progress.next <= log.memory.last_index and self._is_window_open(progress):
             rows, size = self._next_batch(progress.next)

@@ -128,7 +128,7 @@ def _end_of(kept: list[SegmentScan]) -> Position | None:
 def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> SegmentScan:
     """Parse one segment, and classify whatever follows its last intact record."""
     path = directory.path(number)
-    seed = directory.seed(number)  # ``seed`` is for the checksums
+    seed = directory.seed(number)  # the initial value of the segment's CRCs
     file = directory.files.open(path)
     try:
         data = file.read(file.size(), 0)
