@@ -69,7 +69,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtestloop() -> None:
     """Spare the garbage collector thousands of tests with their modules: they stay to the end."""
     gc.freeze()
-    # With the default of 700, collecting takes a tenth of the time. Slow tests measure memory, so they keep less garbage.
+    # With the default of 700, collecting takes a tenth of the time. Slow tests measure memory, so
+    # they keep less garbage.
     gc.set_threshold(200_000 if TIER == "quick" else 20_000)
     gc.enable()
 

@@ -167,8 +167,8 @@ class App(MigrationHints):
     Args:
         path: the prefix of the app's queue names, such as ``/shop`` for the queue ``/shop/send_mail``.
         url: the nodes, or a :class:`~raftq.Client`. Default: ``RAFTQ_URL``, or a node on this machine.
-        timeout: how long ``enqueue`` and the methods of a job try to reach a node. ``result`` has a
-            timeout of its own. Unless you set it, arguments of over 1 MiB get 2 to 4 minutes more while a node responds.
+        timeout: how long ``enqueue`` and the methods of a job try to reach a node. ``result`` has a timeout of
+            its own. Unless you set it, arguments of over 1 MiB get 2 to 4 minutes more while a node responds.
         logs: a level such as ``"INFO"``. The job history then stores each attempt's last 4 KiB of log lines from that
             level on, if their logger's level permits. A worker lowers the root logger's level only if you have given
             it neither a handler nor another level. Default: none, because lines can hold secrets.
@@ -220,9 +220,10 @@ class App(MigrationHints):
             name: the name of the job; its queue is ``PATH/NAME``. Default: the name of the function.
             attempts: how many times the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``;
                 default 20, and 0 means no limit.
-            backoff: the maximum delay before the first retry; default 1 s. It doubles with each failure, up to an
-                hour; a longer one stays as it is. A list, such as ``["5s", "5m", "2h", "1d"]``, gives the delay of each
-                retry, and its last one repeats. Jitter shortens a delay by up to half, or a listed one by up to a tenth.
+            backoff: the maximum delay before the first retry; default 1 s. It doubles with each
+                failure, up to an hour; a longer one stays as it is. A list, such as
+                ``["5s", "5m", "2h", "1d"]``, gives the delay of each retry, and its last one
+                repeats. Jitter shortens a delay by up to half, or a listed one by up to a tenth.
             retry_on: the exceptions on which the job is retried. After any other, it moves to the
                 dead-letter queue at once.
             retry_if: is called with such an exception, and returns False if the job must not be retried.
@@ -241,9 +242,9 @@ class App(MigrationHints):
             rate_per_group: like ``rate``, but for each group. For both, the jobs without a group count as one.
             burst: how many jobs these rates let start at once, after an idle period. Default: one second's worth. With
                 1, no second has more starts than the rate. With both rates, it does not raise the default of ``rate``.
-            order: ``"priority"`` (the default: the oldest first among equals), ``"fifo"``, ``"random"``, or ``"strict"``:
-                the jobs of a ``group`` run one at a time, oldest first, and one that waits for its retry holds back the
-                others. Stored like ``max_running``.
+            order: ``"priority"`` (the default: the oldest first among equals), ``"fifo"``,
+                ``"random"``, or ``"strict"``: the jobs of a ``group`` run one at a time, oldest first,
+                and one that waits for its retry holds back the others. Stored like ``max_running``.
             pool: only the workers of this pool run the job, such as those of ``raftq work --pool gpu``. Default:
                 ``"default"``, the pool of the workers that name none.
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an
@@ -302,8 +303,8 @@ class App(MigrationHints):
         Args:
             size: a call begins when this many jobs are ready, and has no more; 1 to 1,000.
             wait: a smaller call begins when the oldest job has been ready for this long.
-            per_group: each call has the jobs of one ``group``. The limits for each group and ``order="strict"`` need it.
-                A job without a group runs alone, except in that order.
+            per_group: each call has the jobs of one ``group``. The limits for each group and
+                ``order="strict"`` need it. A job without a group runs alone, except in that order.
 
         Raises:
             ValueError: as for :meth:`job`, or ``attempts`` is 1, or an option needs ``per_group``.
@@ -337,7 +338,8 @@ class App(MigrationHints):
 
         Args:
             name: as for :meth:`job`; likewise ``expires``, ``history``, ``pool``, ``schedule`` and ``timezone``.
-            attempts: the default for its steps; likewise ``backoff``, ``retry_on`` and ``retry_if``. The body is never retried.
+            attempts: the default for its steps; likewise ``backoff``, ``retry_on`` and
+                ``retry_if``. The body is never retried.
             timeout: cancel the workflow this long after its start.
             keep: how long an ended workflow is kept with its result, its journal and its key; default a day.
             max_running: the maximum number of these workflows between start and end, including those that wait.
@@ -445,8 +447,9 @@ class App(MigrationHints):
     def worker(self, *others: "App", **options: Any) -> Worker:
         """Return a worker for the jobs of this app and of ``others``.
 
-        ``pools=["gpu"]`` makes it run the functions of these pools instead of those without a ``pool``. ``only=["ocr"]``
-        limits it to the jobs and workflows with these names or queues. The other ``options`` go to :class:`~raftq.Worker`.
+        ``pools=["gpu"]`` makes it run the functions of these pools instead of those without a
+        ``pool``. ``only=["ocr"]`` limits it to the jobs and workflows with these names or queues.
+        The other ``options`` go to :class:`~raftq.Worker`.
         """
         if isinstance(client := options.get("client"), Client):
             for app in (self, *others):

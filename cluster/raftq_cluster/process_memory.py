@@ -1,13 +1,14 @@
 """Tune the memory management of a node's process: Python's cyclic garbage collector, and the C library's allocator.
 
-A full collection scans every object. With a million tasks, that stops the event loop for a second, long enough to lose
-the leadership (``scripts/bench large-state``). So a large state is frozen, and only a small process gets full
-collections. In a large one, nothing frees a reference cycle that has lived for some time. Therefore an object that comes
-and goes, such as a queue, a connection or a long poll, must be in no cycle once it is gone. A brief cycle, such as that of
-an exception, leaks only if it is in use when a snapshot begins or the second generation is collected.
+A full collection scans every object. With a million tasks, that stops the event loop for a second, long enough to
+lose the leadership (``scripts/bench large-state``). So a large state is frozen, and only a small process gets full
+collections. In a large one, nothing frees a reference cycle that has lived for some time. Therefore an object that
+comes and goes, such as a queue, a connection or a long poll, must be in no cycle once it is gone. A brief cycle, such
+as that of an exception, leaks only if it is in use when a snapshot begins or the second generation is collected.
 
-The allocator keeps freed memory that lies between blocks in use: hundreds of MB after a long queue has been emptied, and
-tens of MB after backups, snapshot transfers and connections. Trimming returns it, and takes about 0.15 ms for each MB.
+The allocator keeps freed memory that lies between blocks in use: hundreds of MB after a long queue
+has been emptied, and tens of MB after backups, snapshot transfers and connections. Trimming returns
+it, and takes about 0.15 ms for each MB.
 """
 
 import asyncio
@@ -26,8 +27,8 @@ MIN_FREED_BYTES: Final = 64 << 20
 CHECK_INTERVAL_S: Final = 0.1
 # Collect fully and trim once a minute. Not more often: a trim visits every free block, which took 65 ms for 55,000.
 CHECKS_PER_CLEANUP: Final = 600
-# No full collection runs above this many allocated objects. About 350,000 of them are the program, which is not scanned.
-# One takes about 20 ms at 550,000.
+# No full collection runs above this many allocated objects. About 350,000 of them are the program,
+# which is not scanned. One takes about 20 ms at 550,000.
 _MAX_COLLECTED_OBJECTS: Final = 700_000
 # With these thresholds, the collector scans at most 40,000 young objects at a time, which takes 10 to 20 ms. With a
 # million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms. The third
@@ -88,8 +89,8 @@ def trim_memory() -> None:
 async def wait_any(futures: Iterable[asyncio.Future[Any]], timeout_s: float | None = None) -> None:
     """Wait until one of the futures is done, or the timeout is over. Requests use this instead of ``asyncio.wait``.
 
-    Since Python 3.14, the frame of ``asyncio.wait`` refers to the waiting task. A cancelled task keeps its traceback, so
-    it would be in a cycle with that frame.
+    Since Python 3.14, the frame of ``asyncio.wait`` refers to the waiting task. A cancelled task
+    keeps its traceback, so it would be in a cycle with that frame.
     """
     try:
         await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -136,8 +137,8 @@ class MemoryManager:
         load = self._load()
         self._checks += 1
         is_cleanup = self._checks % CHECKS_PER_CLEANUP == 0
-        # Python counts allocations minus deallocations, so it does not collect while old tasks are deleted as fast as new
-        # ones arrive. Its next collection would then scan all new objects at once: 400 ms for a million tasks.
+        # Python counts allocations minus deallocations, so it does not collect while old tasks are deleted as fast as
+        # new ones arrive. Its next collection would then scan all new objects at once: 400 ms for a million tasks.
         if not 0 <= load.seq - self._seq < MAX_YOUNG_TASKS:  # it can fall if the state is replaced
             self._seq = load.seq
             gc.collect(1)

@@ -61,8 +61,8 @@ OVER_MEMORY = {
     "sqs/test_sqs_amazon.py",
     "sqs/test_sqs_wire.py",
 }
-# These say which log index an answer has, what only nodes with a log tell, what is so at once where nothing is awaited, or
-# what no store is asked for.
+# These say which log index an answer has, what only nodes with a log tell, what is so at once where
+# nothing is awaited, or what no store is asked for.
 OF_MEMORY = {
     "test_call_rejects_invalid_document_with_code_and_field",
     "test_modify_dry_run_predicts_and_writes_nothing",

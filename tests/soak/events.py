@@ -1,8 +1,8 @@
 """The events of a run. The harness and the workers append them to one file, from which the checks and charts are made.
 
-An *item* is a job, a workflow, a message or a large task, named like ``charge/17``. Each item is delivered to a consumer
-as one task: a job or workflow stores a *receipt* atomically with its result. So one rule covers them all: an acknowledged
-item is delivered intact, as exactly one task.
+An *item* is a job, a workflow, a message or a large task, named like ``charge/17``. Each item is
+delivered to a consumer as one task: a job or workflow stores a *receipt* atomically with its
+result. So one rule covers them all: an acknowledged item is delivered intact, as exactly one task.
 
 Times in seconds are those of the monotonic clock, and times in milliseconds those of the cluster.
 """

@@ -1,11 +1,11 @@
 """Measure the resources of nodes and workers, and find those that keep growing.
 
-After a warm-up, in which retention periods and bounded caches fill, the run is split into three periods. A resource's
-*level* in a period is its lowest decile, which a backlog, a snapshot or a fault does not raise, but a leak does. The resource
-keeps growing if its level rises in both steps, and by more than its tolerance in total.
+After a warm-up, in which retention periods and bounded caches fill, the run is split into three periods. A
+resource's *level* in a period is its lowest decile, which a backlog, a snapshot or a fault does not raise, but a
+leak does. The resource keeps growing if its level rises in both steps, and by more than its tolerance in total.
 
-What a restart resets is compared only within one process. The level of memory is its minimum: a node trims once a minute and
-regains up to 80 MiB within seconds, so a decile would depend on when the samples were taken.
+What a restart resets is compared only within one process. The level of memory is its minimum: a node trims
+once a minute and regains up to 80 MiB within seconds, so a decile would depend on when the samples were taken.
 """
 
 import asyncio

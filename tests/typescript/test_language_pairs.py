@@ -1,6 +1,7 @@
 """A job ends the same, whichever language enqueues it and whichever runs it.
 
-Each row of ``TABLE`` runs for the four pairs. All that ``Pair.observe`` sees must be equal, and contain what the row expects.
+Each row of ``TABLE`` runs for the four pairs. All that ``Pair.observe`` sees must be equal, and
+contain what the row expects.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Run a program as a workflow in simulated time, with a fault at one write of its workers.
 
-Inbox messages, cancellations of jobs and the replacement of a worker take no time. So a fault must not even change when the parts
-of a program end.
+Inbox messages, cancellations of jobs and the replacement of a worker take no time. So a fault must
+not even change when the parts of a program end.
 """
 
 import asyncio
@@ -28,7 +28,8 @@ from tests.workflows.programs import PlainFlow, Program, World, app_of, interpre
 
 T = TypeVar("T")
 Fault = Literal["dies before", "dies after", "loses its leases", "loses the response", "drains"]
-# The faults that change no times. A draining worker does, because it begins no steps while it finishes the running ones.
+# The faults that change no times. A draining worker does, because it begins no steps while it
+# finishes the running ones.
 FAULTS: Final[tuple[Fault, ...]] = (
     "dies before",
     "dies after",

@@ -85,10 +85,10 @@ class ExpiringDocs:
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
-        ``change`` may be called with None before anything is read, and is called again after each conflict. As soon as
-        it returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically with the value. They
-        must have no ids, because a conflict of theirs would be retried forever. If you repeat the call after an unknown
-        outcome, ``change`` and ``inserts`` may be applied twice.
+        ``change`` may be called with None before anything is read, and is called again after each conflict. As
+        soon as it returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically
+        with the value. They must have no ids, because a conflict of theirs would be retried forever. If you
+        repeat the call after an unknown outcome, ``change`` and ``inserts`` may be applied twice.
 
         Unless it is None, ``to_keep(old)`` is kept for :meth:`replaced`. It must be small.
         """

@@ -180,8 +180,9 @@ def _warn_about_callback(name: str) -> None:
 class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
     """The capability that makes an agent durable in an ``async def`` workflow. Elsewhere, the agent runs as usual.
 
-    Its steps have the workflow's retry options. An ``event_stream_handler`` runs in them, so it can ``emit``. A callback
-    without :func:`as_step`, and a tool that changes JSON fields of ``deps``, cause a ``NondeterminismWarning``.
+    Its steps have the workflow's retry options. An ``event_stream_handler`` runs in them, so it can
+    ``emit``. A callback without :func:`as_step`, and a tool that changes JSON fields of ``deps``,
+    cause a ``NondeterminismWarning``.
     """
 
     engine_spec = durable_exec.DurabilityEngineSpec(

@@ -16,7 +16,8 @@ async def configure_priority_order(
     """Order the queues that match ``pattern`` by priority, then FIFO, unless an operator has set an order.
 
     Raises:
-        PermissionDenied: the token may not set the order, and ``is_required`` says that the application has asked for one.
+        PermissionDenied: the token may not set the order, and ``is_required`` says that the
+            application has asked for one.
     """
     rows = await client.settings(stale=True)
     if any(row.pattern == pattern and row.order is not UNSET for row in rows):

@@ -1,7 +1,8 @@
 """The table of subcommands, and the click classes that load them and write their help.
 
-:class:`LazyGroup` is a command that has subcommands, such as ``raftq`` or ``raftq cluster``. :class:`Subcommand` is an ordinary
-subcommand. :class:`BranchingSubcommand` has both arguments and subcommands of its own, which a click group cannot have.
+:class:`LazyGroup` is a command that has subcommands, such as ``raftq`` or ``raftq cluster``.
+:class:`Subcommand` is an ordinary subcommand. :class:`BranchingSubcommand` has both arguments and
+subcommands of its own, which a click group cannot have.
 
 The module of a subcommand is imported only when it is used, so that ``--help`` is fast.
 ``tests/unit/cli/test_cli_shell.py`` checks which modules are imported.
@@ -70,8 +71,8 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
     },
 }
 
-# Names that other programs use for our subcommands. They improve the suggestion for an unknown command, because the subcommand with
-# the most similar spelling would often do something else.
+# Names that other programs use for our subcommands. They improve the suggestion for an unknown
+# command, because the subcommand with the most similar spelling would often do something else.
 _SYNONYMS: Final = {
     name: subcommand
     for subcommand, names in {

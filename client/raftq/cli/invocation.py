@@ -190,8 +190,9 @@ def default_claimant() -> str:
 def _store_in_invocation(ctx: click.Context, param: click.Parameter, value: Any) -> None:
     """Store an option's value, unless it is the default.
 
-    A shared option can come before or after the subcommand, so click calls this function for both places. An environment
-    variable that click reads for the second place must not override an option that was given before the subcommand.
+    A shared option can come before or after the subcommand, so click calls this function for both
+    places. An environment variable that click reads for the second place must not override an
+    option that was given before the subcommand.
     """
     invocation = ctx.ensure_object(Invocation)
     name = param.name or ""

@@ -173,7 +173,8 @@ def _mismatch(client: Client, functions: Functions, task: Task, journal: list[Jo
     """Return why the code could not continue a job or workflow, or the failed children that it resumes; or "".
 
     Raises:
-        Reject: a validator refuses the arguments. The deployed code may do so too, for example because a date has passed.
+        Reject: a validator refuses the arguments. The deployed code may do so too, for example
+            because a date has passed.
     """
     function = functions.get(task.queue) or functions.get(work_queue_of(task.queue))
     if function is None:

@@ -1,7 +1,8 @@
 """The asynchronous client. It builds requests and decodes responses; the transport selects a node and retries.
 
-:class:`raftq.Client` offers the same methods synchronously. The functions after the class requeue failed tasks: they
-reset the error and ``attempt``, and move each task to the queue ``to`` or, if that is "", to the queue in which it failed.
+:class:`raftq.Client` offers the same methods synchronously. The functions after the class requeue
+failed tasks: they reset the error and ``attempt``, and move each task to the queue ``to`` or, if
+that is "", to the queue in which it failed.
 """
 
 import math
@@ -549,12 +550,12 @@ class AsyncClient:
     ) -> None:
         """Change the plan of a group in a queue: its own ``max_running`` (1 or more) and ``rate`` (such as ``"100/s"``).
 
-        For this group, they replace the queue's ``max_running_per_group`` and ``rate_per_group``, also for waiting tasks.
-        A limit that you leave out stays as it is, and ``None`` removes it. A call without limits removes the plan.
-        :meth:`groups` shows the plans.
+        For this group, they replace the queue's ``max_running_per_group`` and ``rate_per_group``,
+        also for waiting tasks. A limit that you leave out stays as it is, and ``None`` removes it.
+        A call without limits removes the plan. :meth:`groups` shows the plans.
 
-        A limit is set in the one queue that ``path`` names, which need not exist yet; a known app is refused. A call that
-        only removes limits does so in all queues at or below ``path``.
+        A limit is set in the one queue that ``path`` names, which need not exist yet; a known app
+        is refused. A call that only removes limits does so in all queues at or below ``path``.
         """
         fields = _fields(limits)
         request = ConfigureGroupRequest(
@@ -573,8 +574,8 @@ class AsyncClient:
     ) -> None:
         """Stop claims of a group's tasks, for ``duration``, or if that is 0, until :meth:`resume_group`.
 
-        ``path`` selects that queue, and those that exist below it now, such as the functions of an app. The group ``""``
-        is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
+        ``path`` selects that queue, and those that exist below it now, such as the functions of an app. The group
+        ``""`` is the tasks without one. ``reason``, of up to 200 characters, is shown with the tasks that wait.
         """
         request = PauseGroupRequest(path=path, group=group, claimant=self.claimant)
         request.duration_ms, request.reason = duration_ms(duration), reason
@@ -839,8 +840,9 @@ class AsyncClient:
         that wait for a signal of this name, or with ``*`` for any. ``top_level`` leaves out children. For more,
         pass ``next`` of the result as ``cursor``.
 
-        With ``id``, or ``workflow`` and ``key``, the list has at most one workflow, which includes its steps and signals.
-        That does not look in the job history. Values beyond 4 MiB are omitted, except those of the step number ``step``.
+        With ``id``, or ``workflow`` and ``key``, the list has at most one workflow, which includes
+        its steps and signals. That does not look in the job history. Values beyond 4 MiB are
+        omitted, except those of the step number ``step``.
         """
         request = WorkflowsRequest(
             workflow=workflow,
@@ -881,10 +883,11 @@ class AsyncClient:
     ) -> DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
-        Of a token's signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
-        act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal,
-        or how it has answered an update. With ``start``, the same transaction starts it unless the key is in use.
-        ``meta`` has the time zones and unset fields of the value, which :meth:`WorkflowHandle.send` finds for you.
+        Of a token's signals with the same name and ``signal_id``, only the first counts. ``by``
+        records the person for whom you act. With ``wait``, at most 4 minutes, the reply's ``state``
+        says whether the workflow has consumed the signal, or how it has answered an update. With
+        ``start``, the same transaction starts it unless the key is in use. ``meta`` has the time
+        zones and unset fields of the value, which :meth:`WorkflowHandle.send` finds for you.
 
         Raises:
             NotFound: there is no such workflow.
@@ -1167,7 +1170,8 @@ class AsyncClient:
     ) -> membership.MovePrefixReply:
         """Start to move a prefix, such as ``"news"``, to another shard. The nodes finish the move by themselves.
 
-        Call again with ``"status"`` until the ``state`` is ``settled``. The move has succeeded if ``owner`` is ``shard``.
+        Call again with ``"status"`` until the ``state`` is ``settled``. The move has succeeded if
+        ``owner`` is ``shard``.
 
         Raises:
             ChangeRefused: the prefix is moving to a third shard, or there are no shards.
@@ -1274,16 +1278,17 @@ class AsyncClient:
     ) -> TaskPage:
         """Return up to ``limit`` jobs, and in ``next`` the cursor of the next page, or "" after the last one.
 
-        ``path`` selects all queues at or below it, such as those of an app. ``queue`` selects one function, or only its
-        dead-letter or done queue. ``text`` selects the jobs that have it in their arguments, as JSON, or in their key, or
-        as their id; it is case-insensitive for ASCII letters. A page can be empty without being the last one.
+        ``path`` selects all queues at or below it, such as those of an app. ``queue`` selects one function, or only
+        its dead-letter or done queue. ``text`` selects the jobs that have it in their arguments, as JSON, or in their
+        key, or as their id; it is case-insensitive for ASCII letters. A page can be empty without being the last one.
 
-        The ``filters`` are ``group``; ``err``, a part of the last error; ``error``, the exact error as :meth:`failures`
-        returns it; ``origin``, the queue from which a task was dead-lettered; ``key_prefix``, the beginning of its key; and
-        ``since``, a datetime or how long ago, such as ``"2d"``. That applies to the time at which a job ended or was
-        dead-lettered, and for any other job to the time at which it was enqueued. An empty filter is refused, except for
-        the ``key_prefix`` of this listing, and so is a ``group`` or ``key_prefix`` of None. An action, such as
-        :meth:`cancel`, refuses None for every filter except ``since``, and a ``key_prefix`` of more than 184 bytes.
+        The ``filters`` are ``group``; ``err``, a part of the last error; ``error``, the exact error as
+        :meth:`failures` returns it; ``origin``, the queue from which a task was dead-lettered;
+        ``key_prefix``, the beginning of its key; and ``since``, a datetime or how long ago, such as
+        ``"2d"``. That applies to the time at which a job ended or was dead-lettered, and for any other job
+        to the time at which it was enqueued. An empty filter is refused, except for the ``key_prefix`` of
+        this listing, and so is a ``group`` or ``key_prefix`` of None. An action, such as :meth:`cancel`,
+        refuses None for every filter except ``since``, and a ``key_prefix`` of more than 184 bytes.
         """
         request = job_api.JobsRequest(
             path=path,
@@ -1321,9 +1326,9 @@ class AsyncClient:
     ) -> list[job_api.ActionResult]:
         """Cancel jobs, workflows or tasks, even while they run, and return what has happened to each.
 
-        Pass up to 1,000 ids, or ``queue`` and ``key``, or a filter as for :meth:`jobs`. A result's ``outcome`` is
-        ``cancelled``; ``cancel_requested`` for a workflow that must first run its compensations; ``deleted`` for a plain
-        task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
+        Pass up to 1,000 ids, or ``queue`` and ``key``, or a filter as for :meth:`jobs`. A result's ``outcome``
+        is ``cancelled``; ``cancel_requested`` for a workflow that must first run its compensations; ``deleted``
+        for a plain task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
         """
         request = job_api.CancelRequest(
             ids=_selector_list(id),
@@ -1346,12 +1351,13 @@ class AsyncClient:
     ) -> int:
         """Run failed tasks again in the queues in which they failed, and return how many there were.
 
-        The tasks are ready immediately, with no failures counted. This also works for a task that is waiting for a retry,
-        and by id for a job that is scheduled, has finished or was cancelled. Claimed tasks stay where they are.
+        The tasks are ready immediately, with no failures counted. This also works for a task that
+        is waiting for a retry, and by id for a job that is scheduled, has finished or was
+        cancelled. Claimed tasks stay where they are.
 
-        Pass up to 1,000 ids, or ``path`` or ``queue`` with ``filters`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
-        instead. Each task is requeued on its own. With a filter, the count lacks up to 1,000 requeued tasks for each
-        response that was lost, as in a failover.
+        Pass up to 1,000 ids, or ``path`` or ``queue`` with ``filters`` as for :meth:`jobs`. ``to``
+        moves the tasks to that queue instead. Each task is requeued on its own. With a filter, the
+        count lacks up to 1,000 requeued tasks for each response that was lost, as in a failover.
 
         Raises:
             InvalidRequest: a task has not failed, or is a workflow that only a fork can continue; the other ids were
@@ -1407,8 +1413,9 @@ class AsyncClient:
 
         Give one ``queue``, or a ``group`` and a ``path``: all queues of a function, or of an app with its schedules.
 
-        Tasks that are inserted or changed meanwhile stay, and without ``force``, so do workflows that have not ended. The
-        tasks are deleted in batches. The count lacks up to 10,000 for each response that was lost, as in a failover.
+        Tasks that are inserted or changed meanwhile stay, and without ``force``, so do workflows
+        that have not ended. The tasks are deleted in batches. The count lacks up to 10,000 for each
+        response that was lost, as in a failover.
         """
         request = job_api.DeleteTasksRequest(
             queue=queue,

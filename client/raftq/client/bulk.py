@@ -19,7 +19,8 @@ def batches(
 ) -> Iterator[list[T]]:
     """Yield the items in lists, one for each request. An item above ``MAX_BATCH_BYTES`` gets a list of its own.
 
-    ``value_of`` must return bytes, JSON text, or a value that ``json.dumps`` accepts. ``extra_bytes`` is added for each item.
+    ``value_of`` must return bytes, JSON text, or a value that ``json.dumps`` accepts.
+    ``extra_bytes`` is added for each item.
     """
     batch: list[T] = []
     size_bytes = 0

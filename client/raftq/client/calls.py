@@ -3,10 +3,10 @@
 It builds wire documents, adds idempotency keys, splits long waits into several requests, cleans up after cancelled
 claims, and checks that the client is used in one process and one event loop. Retries are left to the transport.
 
-The cluster stores each response under the call's idempotency key for some minutes, and has limited memory for them. A busy
-client would fill that, so ``CompletedKeys`` deletes keys in the background with the verb ``forget``. It deletes only
-keys of calls whose first attempt got a response. After a retry, another copy of the request may still arrive, and would
-be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
+The cluster stores each response under the call's idempotency key for some minutes, and has limited memory for them.
+A busy client would fill that, so ``CompletedKeys`` deletes keys in the background with the verb ``forget``. It
+deletes only keys of calls whose first attempt got a response. After a retry, another copy of the request may still
+arrive, and would be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
 
 A call of a synchronous client begins in the caller's thread. ``await enter_loop()`` moves the call into the client's
 event loop, which it needs to create an asyncio task (see :mod:`raftq.transport.event_loop`).

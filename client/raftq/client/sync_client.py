@@ -1,8 +1,8 @@
 """The synchronous client. Each method wraps the method of the same name in :class:`~raftq.client.async_client.AsyncClient`.
 
-A call starts in the caller's thread. If it has to wait, for example before a retry, it awaits ``event_loop.enter_loop``.
-That yields once, and the call continues in the event loop of a background thread. Any number of threads can share a
-client.
+A call starts in the caller's thread. If it has to wait, for example before a retry, it awaits
+``event_loop.enter_loop``. That yields once, and the call continues in the event loop of a
+background thread. Any number of threads can share a client.
 """
 
 import asyncio
@@ -313,8 +313,8 @@ def bridge_of(client: Client) -> Bridge:
 class _GreenletLoop(asyncio.SelectorEventLoop):
     """An event loop that any greenlet of its OS thread wakes by scheduling a callback.
 
-    In each of them, asyncio sees this loop as the running one. So Python 3.15 delivers an executor's result, such as that
-    of a name lookup, with ``call_soon``, which does not wake it.
+    In each of them, asyncio sees this loop as the running one. So Python 3.15 delivers an
+    executor's result, such as that of a name lookup, with ``call_soon``, which does not wake it.
     """
 
     _greenlet_id: int | None = None  # of the greenlet that runs the loop

@@ -168,10 +168,11 @@ _Run: TypeAlias = tuple[int, str]
 class RaftqBackend(BaseTaskBackend):
     """Runs the tasks of a Django project on raftq.
 
-    ``OPTIONS`` can have ``url``, ``path`` and ``logs``, as for :class:`raftq.App`, and the options of ``@app.job``, such as
-    ``attempts`` (default 1). If ``database`` is the alias of the PostgreSQL database in which raftq stores its tasks, tasks are
-    enqueued in that database's transactions. With ``bind_queues``, a task runs only in the queue and on the backend
-    that its ``@task`` names. If ``enqueue_on_commit`` is false, tasks do not wait for other transactions.
+    ``OPTIONS`` can have ``url``, ``path`` and ``logs``, as for :class:`raftq.App`, and the options
+    of ``@app.job``, such as ``attempts`` (default 1). If ``database`` is the alias of the
+    PostgreSQL database in which raftq stores its tasks, tasks are enqueued in that database's
+    transactions. With ``bind_queues``, a task runs only in the queue and on the backend that its
+    ``@task`` names. If ``enqueue_on_commit`` is false, tasks do not wait for other transactions.
     """
 
     supports_defer = True

@@ -1,7 +1,8 @@
 """When a Django task is stored, and when ``task_enqueued`` is sent: after that, but before a worker can start it.
 
-In a transaction, the task waits for the commit. Until then it is *uncommitted*: only that transaction sees it, as with a
-backend that stores tasks in the database. Otherwise the task is stored with a delay, and released after the signal.
+In a transaction, the task waits for the commit. Until then it is *uncommitted*: only that
+transaction sees it, as with a backend that stores tasks in the database. Otherwise the task is
+stored with a delay, and released after the signal.
 """
 
 import logging

@@ -16,10 +16,10 @@ from raftq.wire import documents
 class Append:
     """A new entry, any JSON-serializable ``value``, in the journal of a task that you hold.
 
-    ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. The task's version
-    does not matter, and stays as it is. With ``claims=0``, you append to a task that was never claimed.
-    Until the next append, the task accepts ``only_signals`` with these names, at most 100; by default, all. If the first
-    name is ``*``, it accepts all except the listed ones.
+    ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal.
+    The task's version does not matter, and stays as it is. With ``claims=0``, you append to a task
+    that was never claimed. Until the next append, the task accepts ``only_signals`` with these names,
+    at most 100; by default, all. If the first name is ``*``, it accepts all except the listed ones.
     """
 
     id: str
@@ -59,8 +59,9 @@ class Post:
 class Emit:
     """JSON-serializable ``chunks`` for the stream of a task that you hold. Jobs use ``current_job().emit`` instead.
 
-    ``claims`` is as in :class:`Append`, and ``offset`` the number of events that you have added since that claim.
-    A ``mark`` of ``"retry"`` or ``"discard"`` adds that event before the chunks; ``"keep"`` prevents a job's next ``retry``.
+    ``claims`` is as in :class:`Append`, and ``offset`` the number of events that you have added
+    since that claim. A ``mark`` of ``"retry"`` or ``"discard"`` adds that event before the chunks;
+    ``"keep"`` prevents a job's next ``retry``.
     """
 
     id: str

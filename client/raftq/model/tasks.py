@@ -54,26 +54,27 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``at`` is when the task is ready or, if a ``claimant`` holds it, when the lease expires. In a listing,
     ``claimed_at`` is when the claimant claimed the task, if the node knows it.
 
-    ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired consecutively
-    without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
-    its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the queue in which the task failed.
-    ``after``, ``group``, ``expires_ms``, ``keep_ms``, ``headers`` and ``key`` are explained in :class:`Insert`.
-    ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
-    marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
-    ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as its inbox gets a message.
-    The tasks of a queue that were claimed as one batch have the same ``batch``. For ``max_batch``, see :meth:`change`.
-    A run of a schedule has that schedule's key in ``schedule``, which is "" for the one in code, and in ``scheduled_at`` the
-    time at which it was due or triggered. If it stands for several missed runs, that is the time of the first.
+    ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired
+    consecutively without a result; a high number suggests that the task crashes its workers. ``err`` is the
+    last error, and ``error`` its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the
+    queue in which the task failed. ``after``, ``group``, ``expires_ms``, ``keep_ms``, ``headers`` and ``key``
+    are explained in :class:`Insert`. ``cancelled`` says why the task was cancelled, and ``replaced`` that a
+    later task has taken its key. ``duplicate`` marks the result of an insert whose key was in use; only its
+    ``id``, ``version`` and ``key`` describe that task. ``parent`` is the workflow that has started the task.
+    A ``suspended`` task is ready as soon as its inbox gets a message. The tasks of a queue that were claimed
+    as one batch have the same ``batch``. For ``max_batch``, see :meth:`change`. A run of a schedule has that
+    schedule's key in ``schedule``, which is "" for the one in code, and in ``scheduled_at`` the time at which
+    it was due or triggered. If it stands for several missed runs, that is the time of the first.
 
-    If a listing leaves the value out because of ``max_value_bytes``, ``value_size`` has its bytes, and ``value_start`` the
-    beginning of a large JSON value.
+    If a listing leaves the value out because of ``max_value_bytes``, ``value_size`` has its bytes,
+    and ``value_start`` the beginning of a large JSON value.
 
     ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
     ``needs_fork``, ``leases_expired`` or ``incompatible``. Compare it, and not the texts, which can change.
 
-    Only reads return ``state``, as in ``job.status()``, and ``function``, the work queue of a job or workflow. Two tasks
-    are equal if their values and all fields except these two and ``claimed_at`` are equal.
+    Only reads return ``state``, as in ``job.status()``, and ``function``, the work queue of a job or workflow.
+    Two tasks are equal if their values and all fields except these two and ``claimed_at`` are equal.
     """
 
     id: str
@@ -211,7 +212,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
-        Fields that you leave out stay as they are, except that ``expired_leases`` becomes 0 if you hold or move the task.
+        Fields that you leave out stay as they are, except that ``expired_leases`` becomes 0 if you
+        hold or move the task.
 
         Pass at most one of ``at``, ``delay`` and ``lease``. With ``at`` or ``delay``, the task is no longer claimed,
         and is ready at that time. With ``lease``, you hold it for that long from now. With ``after``, the task is ready
@@ -220,18 +222,20 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``reset_claims`` sets the number of claims to 0. The task then counts as never started, so a job whose
         ``expires`` has passed does not run.
 
-        ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
-        as no client holds it. A workflow that has started gets the cancellation in its inbox, unless you hold it. To move or
-        delete such a workflow without its compensations, pass ``force``. ``reason_code`` requires ``cancel`` or ``err``.
+        ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to
+        ``QUEUE/done/gc=0`` as soon as no client holds it. A workflow that has started gets the
+        cancellation in its inbox, unless you hold it. To move or delete such a workflow without its
+        compensations, pass ``force``. ``reason_code`` requires ``cancel`` or ``err``.
 
-        ``seen`` is the end of the task's inbox when you last read it: the change fails if a message has arrived since. With
-        ``suspend`` it succeeds, and any further message makes the task ready. ``status`` is JSON of up to 32 KiB, which
-        :meth:`AsyncClient.logs` returns. ``result`` is for the parent and the history of a task that ends: a dict such
-        as ``{"value": 7}``, up to the size of a value. A done queue keeps it. ``job_header`` replaces the whole header.
+        ``seen`` is the end of the task's inbox when you last read it: the change fails if a message
+        has arrived since. With ``suspend`` it succeeds, and any further message makes the task
+        ready. ``status`` is JSON of up to 32 KiB, which :meth:`AsyncClient.logs` returns. ``result``
+        is for the parent and the history of a task that ends: a dict such as ``{"value": 7}``, up to
+        the size of a value. A done queue keeps it. ``job_header`` replaces the whole header.
 
-        ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the ``scope`` of
-        :class:`~raftq.Snooze` does. ``"job"`` sends the task to the back of an ordered queue, even if the ``delay`` is 0.
-        You must have claimed the task.
+        ``snooze`` holds back the task's ``"group"`` or ``"queue"`` for the ``delay``, as the
+        ``scope`` of :class:`~raftq.Snooze` does. ``"job"`` sends the task to the back of an ordered
+        queue, even if the ``delay`` is 0. You must have claimed the task.
 
         ``max_batch`` is the size of the largest batch that the task may join until it moves; 0 means any.
         """
@@ -290,16 +294,16 @@ class Insert:
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change, and
     a listing without values omits them.
 
-    A ``key`` of up to 256 bytes is unique in the queue. If it is in use, ``if_key_exists`` decides: ``keep`` the old
-    task and return it as ``duplicate``, ``replace`` it atomically, ``replace_failed`` only if it is dead-lettered or
-    cancelled and is no workflow, or ``fail`` with ``DependencyError``. ``replace_failed_or_fail`` combines the last two.
-    With ``after_needs="success"``, the default for jobs and workflows, the task is cancelled unless all
-    tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
+    A ``key`` of up to 256 bytes is unique in the queue. If it is in use, ``if_key_exists`` decides: ``keep`` the
+    old task and return it as ``duplicate``, ``replace`` it atomically, ``replace_failed`` only if it is
+    dead-lettered or cancelled and is no workflow, or ``fail`` with ``DependencyError``. ``replace_failed_or_fail``
+    combines the last two. With ``after_needs="success"``, the default for jobs and workflows, the task is
+    cancelled unless all tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
 
-    ``kind`` says whether the task is a job or a workflow, and ``job_header`` has raftq's own fields; ``enqueue`` sets both.
-    A job without ``keep`` or ``expires`` gets those that workers have declared for its function, unless ``options_from``
-    is ``"code"``, or is ``"stub"`` and they have only a stub too.
-    The workflow ``parent`` gets the task's outcome in its inbox. The same modification must append to its journal.
+    ``kind`` says whether the task is a job or a workflow, and ``job_header`` has raftq's own fields;
+    ``enqueue`` sets both. A job without ``keep`` or ``expires`` gets those that workers have declared for its
+    function, unless ``options_from`` is ``"code"``, or is ``"stub"`` and they have only a stub too. The
+    workflow ``parent`` gets the task's outcome in its inbox. The same modification must append to its journal.
     """
 
     queue: str

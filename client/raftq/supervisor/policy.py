@@ -9,7 +9,8 @@ from typing import Final
 from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
-# How long a worker may load. It doubles in a slot whenever a worker exceeds it, so that a slow load succeeds in the end.
+# How long a worker may load. It doubles in a slot whenever a worker exceeds it, so that a slow load
+# succeeds in the end.
 LOAD_TIMEOUT_S: Final = 600.0
 MIN_HEARTBEAT_TIMEOUT_S: Final = 5.0  # the timeout is the lease, but at least this
 CANCELLED_S: Final = 5.0  # how long a worker may stay busy with tasks that are cancelled

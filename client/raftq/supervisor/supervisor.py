@@ -1,9 +1,9 @@
 """Keep a given number of worker processes running: replace those that exit, and kill those that are frozen.
 
-Each worker writes a heartbeat to a pipe once a second. The supervisor has N slots (:class:`Slot`). Each slot holds
-one worker that claims tasks, and at most one predecessor that is draining, besides those that are set aside. During a
-restart, the predecessor is first outdated: it keeps claiming until its successor does. ``processes`` starts the processes, and ``signals`` runs the main
-loop.
+Each worker writes a heartbeat to a pipe once a second. The supervisor has N slots (:class:`Slot`).
+Each slot holds one worker that claims tasks, and at most one predecessor that is draining, besides
+those that are set aside. During a restart, the predecessor is first outdated: it keeps claiming
+until its successor does. ``processes`` starts the processes, and ``signals`` runs the main loop.
 """
 
 import logging

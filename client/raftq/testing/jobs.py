@@ -85,7 +85,8 @@ class InMemoryApp:
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
 
-        The schedules of decorators start at the first call. A ``send`` with ``wait`` calls this too, so that its workflow runs.
+        The schedules of decorators start at the first call. A ``send`` with ``wait`` calls this
+        too, so that its workflow runs.
 
         Raises:
             ValueError: ``duration`` is not a duration such as ``"3d"``.

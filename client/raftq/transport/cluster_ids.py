@@ -24,7 +24,8 @@ from raftq.wire.membership import ClusterReply
 TIMEOUT_S: Final = 3.0
 # If a node has not told its id after this time, the others are asked too, and the call goes to one that responds.
 HEAD_START_S: Final = 0.5
-# The mean time until a client that has begun at a follower looks for the leader, and the mean time between later searches.
+# The mean time until a client that has begun at a follower looks for the leader, and the mean time
+# between later searches.
 FIRST_SEARCH_S: Final = 0.2
 SEARCH_S: Final = 30.0
 

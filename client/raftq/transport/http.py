@@ -71,8 +71,8 @@ def _parameter(value: object) -> object:
 class HttpChannel:
     """A :class:`~raftq.transport.api.Channel` to the HTTP port of one node.
 
-    With a ``detector``, it pings a quiet node, and fails the calls if that is silent. This helps only if there are others.
-    Without one, it does so only for large requests, whose timeout is long.
+    With a ``detector``, it pings a quiet node, and fails the calls if that is silent. This helps
+    only if there are others. Without one, it does so only for large requests, whose timeout is long.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Send uploads, the requests above ``LARGE_BYTES``, without repeating them.
 
-A node replicates one upload at a time, so the wait depends on other clients, and a retry would start again at the end of
-the line. The node fails an upload if one of its parts does not commit in time. So a node that answers pings makes
-progress, and the client waits for it for up to ``upload_timeout_s``.
+A node replicates one upload at a time, so the wait depends on other clients, and a retry would start
+again at the end of the line. The node fails an upload if one of its parts does not commit in time. So
+a node that answers pings makes progress, and the client waits for it for up to ``upload_timeout_s``.
 """
 
 import asyncio

@@ -72,8 +72,8 @@ class DocsRequest(Document):
     If you ask by ids, the docs come in that order, without missing ones. Otherwise they are sorted by key, secondary
     key and id. Ids override ``key``, and ``key`` overrides the range. An empty ``key_end`` means no end.
 
-    ``known_version`` has, for each id, the version that you have read, or -1. The response leaves out the docs that still
-    have it. With ``wait_ms`` and 1 to 100 ids, the node waits up to that long for a doc to return.
+    ``known_version`` has, for each id, the version that you have read, or -1. The response leaves out the docs
+    that still have it. With ``wait_ms`` and 1 to 100 ids, the node waits up to that long for a doc to return.
     """
 
     namespace: Namespace

@@ -99,15 +99,15 @@ class TopLevelReply(Reply):
 class Task(TopLevelReply, kw_only=True):
     """A task as of the response's log index.
 
-    ``value``, ``headers``, ``job_header`` and ``result`` are missing if you did not ask for values. Only a task in a done
-    queue has a ``result``: that of the change which has moved it there, such as ``{"value": 7}``.
+    ``value``, ``headers``, ``job_header`` and ``result`` are missing if you did not ask for values. Only a task
+    in a done queue has a ``result``: that of the change which has moved it there, such as ``{"value": 7}``.
 
     ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
     client that inserted the task through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant
     has held it, unless the node does not know.
 
-    Only reads return ``state`` and ``function``. A task is ``failed`` if it is dead-lettered: it is in ``QUEUE/err``, or
-    a change with ``err`` has moved it.
+    Only reads return ``state`` and ``function``. A task is ``failed`` if it is dead-lettered: it is
+    in ``QUEUE/err``, or a change with ``err`` has moved it.
     """
 
     id: str
@@ -195,25 +195,25 @@ class ClaimReply(TopLevelReply, kw_only=True):
 class Insert(Document):
     """A new task. Without ``id`` the node generates one. Without ``at`` and ``delay_ms`` the task is ready immediately.
 
-    With ``after``, the task becomes ready when all tasks with these ids have ended; ``delay_ms`` then counts from the
-    last end. A task has ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no
-    task has counts as ended, and as succeeded. With ``after_needs`` ``success``, the task is cancelled if one of them is
-    cancelled, expires, or is deleted by a client that does not hold it. With ``result``, also if one is replaced. The
-    default is ``success`` for jobs and workflows, and ``end`` for plain tasks.
+    With ``after``, the task becomes ready when all tasks with these ids have ended; ``delay_ms`` then counts from
+    the last end. A task has ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An
+    id that no task has counts as ended, and as succeeded. With ``after_needs`` ``success``, the task is cancelled
+    if one of them is cancelled, expires, or is deleted by a client that does not hold it. With ``result``, also
+    if one is replaced. The default is ``success`` for jobs and workflows, and ``end`` for plain tasks.
 
-    A ``key`` is unique in ``queue``, including the tasks that have moved on from there. Each use of a key is a task with
-    its own id. If the key is in use, ``if_key_exists`` decides: ``keep`` inserts nothing, and the response has the id of
-    the existing task and ``duplicate``. ``replace`` replaces that task atomically, and ``replace_failed`` only if it is
-    dead-lettered or cancelled, and no workflow. ``fail`` refuses the request. So does ``replace_failed_or_fail`` where
-    ``replace_failed`` would keep the task. A replaced task is deleted unless it is held or has ended,
-    and its dependents wait for the new task. If it is held, the new task waits for it, and it is not retried.
-    Under every rule, the request is ``invalid`` if a task of another named ``group`` holds the key.
+    A ``key`` is unique in ``queue``, including the tasks that have moved on from there. Each use of a key is a task
+    with its own id. If the key is in use, ``if_key_exists`` decides: ``keep`` inserts nothing, and the response has
+    the id of the existing task and ``duplicate``. ``replace`` replaces that task atomically, and ``replace_failed``
+    only if it is dead-lettered or cancelled, and no workflow. ``fail`` refuses the request. So does
+    ``replace_failed_or_fail`` where ``replace_failed`` would keep the task. A replaced task is deleted unless it is
+    held or has ended, and its dependents wait for the new task. If it is held, the new task waits for it, and it is
+    not retried. Under every rule, the request is ``invalid`` if a task of another named ``group`` holds the key.
 
     Claims prefer the ``group`` with the fewest running tasks. A task keeps its group.
 
-    With ``expires_ms``, the task is deleted if no client has claimed it within that time after it became ready, or after
-    a past ``at`` other than 0. With
-    ``keep_ms`` too, an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
+    With ``expires_ms``, the task is deleted if no client has claimed it within that time after it
+    became ready, or after a past ``at`` other than 0. With ``keep_ms`` too, an expired task is
+    first kept in ``QUEUE/done/gc=0`` for that time.
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
 
@@ -254,33 +254,34 @@ class Insert(Document):
 class Change(Document):
     """New fields of one task. Fields that you leave out keep their values.
 
-    Give at most one of ``at``, ``delay_ms`` and ``lease_ms``. ``at`` and ``delay_ms`` release the task; with
-    ``lease_ms`` you hold it for that long from now. ``reset_claims`` sets the number of claims to 0. ``after`` releases the
-    task, too: it then waits for others as a new one can. A move, or a change by the claimant, sets ``expired_leases``
-    to 0, unless it gives another number.
+    Give at most one of ``at``, ``delay_ms`` and ``lease_ms``. ``at`` and ``delay_ms`` release the
+    task; with ``lease_ms`` you hold it for that long from now. ``reset_claims`` sets the number of
+    claims to 0. ``after`` releases the task, too: it then waits for others as a new one can. A
+    move, or a change by the claimant, sets ``expired_leases`` to 0, unless it gives another number.
 
-    ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour: at once,
-    or, if it stays held, when its holder releases it or the lease expires. If it is a workflow that has started and you
-    do not hold it, it gets the cancellation in its inbox instead, and runs its compensations. Only its holder can move such
-    a workflow, change its value or header, or delete it, unless you give ``force``.
+    ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour:
+    at once, or, if it stays held, when its holder releases it or the lease expires. If it is a workflow that has
+    started and you do not hold it, it gets the cancellation in its inbox instead, and runs its compensations.
+    Only its holder can move such a workflow, change its value or header, or delete it, unless you give ``force``.
 
     ``job_header`` replaces the whole header of a job, and ``{}`` removes it. A new value keeps the header, whose
     ``meta`` (time zones, unset fields of models) and ``validated`` then apply to the new arguments.
 
     ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
 
-    ``seen`` is the end of the task's inbox when you last read it. If a message has arrived since, the change is refused. With
-    ``suspend``, it is applied, and the task is ready as soon as it has a further message. If the request trims the task's
-    journal, only a cancellation refuses it. ``status`` stores up to 32 KiB of JSON beside the task's logs. ``result`` is as in
-    a delete. If ``queue`` is a done queue, the task also keeps it until it is requeued, and an invalid one is refused.
+    ``seen`` is the end of the task's inbox when you last read it. If a message has arrived since, the
+    change is refused. With ``suspend``, it is applied, and the task is ready as soon as it has a
+    further message. If the request trims the task's journal, only a cancellation refuses it. ``status``
+    stores up to 32 KiB of JSON beside the task's logs. ``result`` is as in a delete. If ``queue`` is a
+    done queue, the task also keeps it until it is requeued, and an invalid one is refused.
 
-    In an ordered queue, a released task keeps its place, unless it gets a delay, a higher ``attempt`` or a ``snooze``.
-    The ``snooze`` ``job`` only sends it to the back. With ``group`` or ``queue``, the task is ready at once, but no task of
-    its group or its whole queue can be claimed for ``delay_ms``, and at most a day. A change with ``snooze`` must release a
-    task that you have claimed. ``snooze_reason`` explains the wait to operators.
+    In an ordered queue, a released task keeps its place, unless it gets a delay, a higher ``attempt`` or a
+    ``snooze``. The ``snooze`` ``job`` only sends it to the back. With ``group`` or ``queue``, the task is ready at
+    once, but no task of its group or its whole queue can be claimed for ``delay_ms``, and at most a day. A change
+    with ``snooze`` must release a task that you have claimed. ``snooze_reason`` explains the wait to operators.
 
-    With ``max_batch``, the task joins only batches of up to that size, until it moves or a change gives 0. Halve it after a
-    batch has failed, to find the task that is at fault.
+    With ``max_batch``, the task joins only batches of up to that size, until it moves or a change
+    gives 0. Halve it after a batch has failed, to find the task that is at fault.
 
     With ``complete``, the change is the long form of a completion. Besides ``result``, it has either ``err``, or any of
     ``job_header``, ``seen`` and ``delay_ms``. The last is how long to keep a job for which the node knows no ``keep``.
@@ -365,9 +366,9 @@ class Append(Document):
 class Emit(Document):
     """Output for the stream of a task that you hold: any JSON values. It leaves the task's version unchanged.
 
-    ``claims`` must be that of the task as you claimed it, and ``offset`` the number of events that you have added since.
-    A ``mark`` of ``retry`` or ``discard`` adds that event before the chunks. The next claim of a job adds a ``retry``,
-    unless its last emit has the mark ``keep``, after which offsets begin at 0.
+    ``claims`` must be that of the task as you claimed it, and ``offset`` the number of events that you have
+    added since. A ``mark`` of ``retry`` or ``discard`` adds that event before the chunks. The next claim of
+    a job adds a ``retry``, unless its last emit has the mark ``keep``, after which offsets begin at 0.
     """
 
     id: Id
@@ -389,8 +390,9 @@ class Trim(Document):
 class Post(Document):
     """A signal for the inbox of the workflow with ``id``, or with ``queue`` and ``key``. It wakes a suspended workflow.
 
-    Of a token's signals with the same ``name`` and ``signal_id``, a workflow uses only the first. ``by`` records the person
-    for whom you act. If the key is free, the signal goes to the workflow that the same modification inserts with it.
+    Of a token's signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
+    ``by`` records the person for whom you act. If the key is free, the signal goes to the workflow
+    that the same modification inserts with it.
     """
 
     name: SignalName
@@ -412,11 +414,11 @@ class Posted(Reply):
 class JobCompletion(Document):
     """The outcome of a job that you have claimed.
 
-    Without ``error``, the job has finished. It is kept with its ``result`` for its ``keep_ms``, or else for the ``keep`` of
-    its function. Without either it is deleted, and the response shows it as it was. With ``error``, it has failed, which
-    counts as an attempt: it is dead-lettered, or if it is a child, its workflow gets the error. A cancelled job ends as
-    cancelled, unless the request also has inserts, docs or logs: then it fails with ``dependency``. To retry a job, change
-    it instead. ``result`` is null by default. ``log`` is as in a delete.
+    Without ``error``, the job has finished. It is kept with its ``result`` for its ``keep_ms``, or else for the
+    ``keep`` of its function. Without either it is deleted, and the response shows it as it was. With ``error``, it
+    has failed, which counts as an attempt: it is dead-lettered, or if it is a child, its workflow gets the error.
+    A cancelled job ends as cancelled, unless the request also has inserts, docs or logs: then it fails with
+    ``dependency``. To retry a job, change it instead. ``result`` is null by default. ``log`` is as in a delete.
 
     ``error_code`` needs ``error``, and selects the exception that a child raises in its workflow: ``Reject``,
     ``WorkTimeoutError`` or ``TooLarge``. The default is ``RuntimeError``. Its message is the first line of ``error``.
@@ -513,9 +515,9 @@ class DocSet(Reply):
 class ModifyRequest(Document):
     """Inserts, changes, deletes and depends that are applied atomically.
 
-    Each id can be in one of these four lists only, and once. ``dry_run`` returns the response that the request would get, and
-    changes nothing. The version of each set of docs that is written grows by one. After that, the caller holds the set
-    for the longest ``lease_ms`` of its parts; without one, the set is released.
+    Each id can be in one of these four lists only, and once. ``dry_run`` returns the response that the request
+    would get, and changes nothing. The version of each set of docs that is written grows by one. After that,
+    the caller holds the set for the longest ``lease_ms`` of its parts; without one, the set is released.
 
     ``by`` names the client that acts on behalf of the claimant, for example to cancel a task that a worker has claimed.
     Events show this name. In responses and errors, ``completions`` count as further ``changes``.
@@ -559,9 +561,9 @@ class ModifyReply(TopLevelReply, kw_only=True):
 class FailedPart(Reply):
     """One part of a modification that was refused.
 
-    ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the task's
-    current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does
-    not end there), ``cancelled`` (before its first append) or ``unread_messages`` (the inbox has grown beyond ``seen``).
+    ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the
+    task's current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does not
+    end there), ``cancelled`` (before its first append) or ``unread_messages`` (the inbox has grown beyond ``seen``).
     Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty if the part names a set.
     """
 
@@ -586,8 +588,8 @@ class FailedPart(Reply):
 class RenewRequest(Document):
     """Extend the leases of claimed tasks to ``lease_ms`` from now. Each task is renewed or refused separately.
 
-    A job that was cancelled is renewed too, and has ``cancelled``. Stop its work, renew it until that has stopped, and then
-    release it. Until then, the next job with its key waits.
+    A job that was cancelled is renewed too, and has ``cancelled``. Stop its work, renew it until
+    that has stopped, and then release it. Until then, the next job with its key waits.
     """
 
     tasks: Annotated[list[Target], Meta(min_length=1, max_length=1_000)]
@@ -638,14 +640,14 @@ SearchText = Annotated[str, Meta(max_length=256)]
 class TasksRequest(TaskFilter):
     """Tasks by queue, claimant and ids. Give at least one of ``queue``, ``id`` and ``after``.
 
-    With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has only tasks that
-    this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. A delayed task is
-    also blocked (it waits for other tasks), or else retrying (it has an error), or else suspended (a workflow that waits),
-    or else scheduled. ``limit`` counts the tasks that match.
-    To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
-    response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
-    in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
-    Replaced uses that are still running come first, in their order.
+    With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has
+    only tasks that this claimant holds. With ``state``, it has only tasks that are ready, claimed or
+    delayed. A delayed task is also blocked (it waits for other tasks), or else retrying (it has an
+    error), or else suspended (a workflow that waits), or else scheduled. ``limit`` counts the tasks
+    that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of
+    each response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the
+    task with this id, in pages. With ``queue`` and ``key``, it has the latest use of that key, even if
+    that task has failed or finished. Replaced uses that are still running come first, in their order.
 
     ``group``, ``err``, ``error``, ``origin``, ``key_prefix``, ``since`` and ``text`` select as in a list of jobs. They
     need ``queue`` or ``after``, and the response is then a page, which can be empty without being the last one.

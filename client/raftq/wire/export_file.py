@@ -8,8 +8,9 @@ for users.
     section  MAGIC  frame(HEADER)  frame(PART)…  frame(FOOTER)
     frame    kind (1 byte)  length of the payload (4 bytes)  CRC-32 of these and the payload (4 bytes)  payload
 
-Numbers are little-endian. Payloads are MessagePack: a :class:`ExportHeader`, arrays of records, and a :class:`Footer`, which
-contains a BLAKE2b hash of everything in the section before its frame. A file has one section for each shard.
+Numbers are little-endian. Payloads are MessagePack: a :class:`ExportHeader`, arrays of records, and
+a :class:`Footer`, which contains a BLAKE2b hash of everything in the section before its frame. A
+file has one section for each shard.
 
 An export that fails midway can end with ``frame(ERROR)``, a problem document, in place of any frame or section.
 """

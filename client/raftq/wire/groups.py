@@ -26,8 +26,8 @@ MAX_GROUPS: Final = 1_000  # in one response
 class GroupsRequest(Document):
     """List the groups of a queue that have the most retrying or ready tasks.
 
-    If there are more than ``limit``, half of the list is reserved for those with the most ready tasks.
-    A group without tasks is listed only while it is paused or snoozed, or has a plan. With ``group``, list at most that one.
+    If there are more than ``limit``, half of the list is reserved for those with the most ready tasks. A group
+    without tasks is listed only while it is paused or snoozed, or has a plan. With ``group``, list at most that one.
     """
 
     queue: QueueName
@@ -39,11 +39,11 @@ class GroupsRequest(Document):
 class Group(Reply, kw_only=True):
     """The backlog of one group in one queue.
 
-    ``running`` counts its claimed tasks and started workflows, except those that are ``ready`` to continue.
-    ``retrying`` counts the other tasks that wait to run again, after an error or a snooze. ``oldest_ready_at`` is the
-    arrival time of its oldest ready task, to about a second. If a pause, a snooze or a limit holds the group back, ``code``
-    and ``reason`` say which, as in the reason of a task, and ``until`` when that ends, if it is known. ``max_running`` and
-    ``rate`` are its plan.
+    ``running`` counts its claimed tasks and started workflows, except those that are ``ready`` to
+    continue. ``retrying`` counts the other tasks that wait to run again, after an error or a snooze.
+    ``oldest_ready_at`` is the arrival time of its oldest ready task, to about a second. If a pause,
+    a snooze or a limit holds the group back, ``code`` and ``reason`` say which, as in the reason of
+    a task, and ``until`` when that ends, if it is known. ``max_running`` and ``rate`` are its plan.
     """
 
     queue: str
@@ -68,7 +68,8 @@ class GroupsReply(TopLevelReply, kw_only=True):
 def top_groups(groups: Iterable[Group], limit: int) -> list[Group]:
     """Return up to ``limit`` groups, in the order of a :class:`GroupsReply`. Ties keep their order.
 
-    Half of the places, rounded up, are reserved for the largest backlogs, which a few retries each would otherwise hide.
+    Half of the places, rounded up, are reserved for the largest backlogs, which a few retries each
+    would otherwise hide.
     """
 
     def rank(group: Group) -> tuple[int, int]:
@@ -99,8 +100,8 @@ class PauseGroupRequest(ResumeGroupRequest):
     This replaces an earlier pause of the group. Claimed tasks can be finished, and ready ones can still expire.
     ``reason`` appears in the explanations of why a task waits.
 
-    Give one ``queue``, which need not exist yet, or a ``path``. That also selects each function below it that a worker has
-    declared so far, or that has tasks, if you have the admin permission on it. Schedules go on enqueuing.
+    Give one ``queue``, which need not exist yet, or a ``path``. That also selects each function below it that a
+    worker has declared so far, or that has tasks, if you have the admin permission on it. Schedules go on enqueuing.
     """
 
     duration_ms: DurationMs = 0
@@ -110,9 +111,9 @@ class PauseGroupRequest(ResumeGroupRequest):
 class ConfigureGroupRequest(ResumeGroupRequest):
     """Replace the plan of a group: its own limits in one queue. A request without any limit removes the plan.
 
-    ``max_running`` replaces the queue's ``max_running_per_group`` for this group, and ``rate`` its ``rate_per_group``.
-    They apply to waiting tasks at once. The limits of the whole queue and the order ``strict`` still apply. With ``only``,
-    change or remove just the limits that it names.
+    ``max_running`` replaces the queue's ``max_running_per_group`` for this group, and ``rate`` its
+    ``rate_per_group``. They apply to waiting tasks at once. The limits of the whole queue and the
+    order ``strict`` still apply. With ``only``, change or remove just the limits that it names.
 
     A limit is set in the one ``queue`` or ``path`` that you name. It need not exist yet, but the path of a known app is
     refused. A request that only removes limits does so in all queues at or below its ``path``.

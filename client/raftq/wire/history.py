@@ -49,10 +49,10 @@ class SearchRequest(Selection):
     """Search the records of the queues that you may read, newest first. A record must match all filters that you give.
 
     ``path`` selects the queues at or below it, such as those of an app. ``queue`` instead is one name, or a prefix
-    followed by ``*``. ``text`` is searched in the key, value, result, steps and the errors
-    and logs of all attempts, ignoring the case of ASCII letters, or is a whole id. ``since`` (inclusive) and ``until``
-    (exclusive) apply to ``ended``. For the next page, repeat the request with ``cursor``. Only a search by ``id``
-    returns earlier attempts and steps. ``schedule`` selects the runs of the schedules with that key, which may be empty.
+    followed by ``*``. ``text`` is searched in the key, value, result, steps and the errors and logs of all
+    attempts, ignoring the case of ASCII letters, or is a whole id. ``since`` (inclusive) and ``until`` (exclusive)
+    apply to ``ended``. For the next page, repeat the request with ``cursor``. Only a search by ``id`` returns
+    earlier attempts and steps. ``schedule`` selects the runs of the schedules with that key, which may be empty.
     """
 
     path: Selector[QueuePath] = UNSET
@@ -67,9 +67,9 @@ class SearchRequest(Selection):
 class Attempt(Reply, kw_only=True, omit_defaults=True):
     """One claim of a task. ``started`` is missing if the node restarted while the attempt ran.
 
-    The outcome ``expired`` means that the lease expired; it has an ``error`` if a supervisor saw the worker die.
-    ``released`` means that the worker gave the task back without an error, as a workflow does when it waits. ``log`` has
-    the attempt's last log lines, if the worker has sent any.
+    The outcome ``expired`` means that the lease expired; it has an ``error`` if a supervisor saw the
+    worker die. ``released`` means that the worker gave the task back without an error, as a workflow
+    does when it waits. ``log`` has the attempt's last log lines, if the worker has sent any.
     """
 
     number: int
@@ -93,8 +93,9 @@ class Retry(Reply, kw_only=True):
 class Step(Reply, kw_only=True, omit_defaults=True):
     """What a workflow has waited for: a step, a timer, or a child, whose id is ``child``.
 
-    ``arguments`` and ``result`` are JSON text. Texts are truncated to 500 characters. ``ended`` is missing in the state
-    ``open``. ``retries`` has the last ten failed attempts. The fields from ``undoes`` on are those of a timeline's step.
+    ``arguments`` and ``result`` are JSON text. Texts are truncated to 500 characters. ``ended`` is
+    missing in the state ``open``. ``retries`` has the last ten failed attempts. The fields from
+    ``undoes`` on are those of a timeline's step.
     """
 
     kind: str
@@ -197,8 +198,9 @@ class SearchReply(TopLevelReply, kw_only=True):
 
     A request examines a limited number of records, so a page can be short or empty and still have a ``next``.
 
-    The first page of a search by ``id`` also has the last 100 ``attempts`` that no record follows yet, oldest first,
-    such as those of a job that is still retrying. Of the other filters, only ``path``, ``queue`` and ``group`` apply to them.
+    The first page of a search by ``id`` also has the last 100 ``attempts`` that no record follows
+    yet, oldest first, such as those of a job that is still retrying. Of the other filters, only
+    ``path``, ``queue`` and ``group`` apply to them.
     """
 
     records: list[Record]
@@ -247,9 +249,9 @@ class StatsReply(TopLevelReply, kw_only=True):
 class DeleteRequest(Selection):
     """Delete the matching records of all tasks that have ended so far, with their attempts, on every node.
 
-    The filters are those of a search, which shows what would be deleted; give at least one. Of a ``path``, only the
-    queues count on which you have the admin and read permissions. Otherwise you need both for ``queue``, or for all queues.
-    To delete all records of an app, write its path as ``/shop/*``.
+    The filters are those of a search, which shows what would be deleted; give at least one. Of a
+    ``path``, only the queues count on which you have the admin and read permissions. Otherwise you need
+    both for ``queue``, or for all queues. To delete all records of an app, write its path as ``/shop/*``.
     """
 
     path: Selector[QueuePath] = UNSET

@@ -78,15 +78,15 @@ class JobFilter(TaskFilter):
 class JobsRequest(JobFilter):
     """List jobs, queue by queue.
 
-    ``queue`` selects a function's queue with its dead-letter and done queues, or only one of the latter. ``path`` selects
-    all queues at or below it, such as those of an app. With neither, all queues with names like ``APP/FUNCTION`` are
-    listed. ``err`` is a part of a job's last error, and ``error`` its exact short form. ``origin`` is the queue from which
-    it was dead-lettered. ``text`` is a part of its arguments or its key, or else its whole id. The arguments are searched as
-    JSON, case-insensitively for ASCII letters.
+    ``queue`` selects a function's queue with its dead-letter and done queues, or only one of the latter.
+    ``path`` selects all queues at or below it, such as those of an app. With neither, all queues with names
+    like ``APP/FUNCTION`` are listed. ``err`` is a part of a job's last error, and ``error`` its exact short
+    form. ``origin`` is the queue from which it was dead-lettered. ``text`` is a part of its arguments or
+    its key, or else its whole id. The arguments are searched as JSON, case-insensitively for ASCII letters.
 
-    ``key_prefix`` is the beginning of its key, case-sensitively. ``since`` (inclusive, in ms since the epoch) applies to the
-    time at which a job ended or was dead-lettered, and for any other job to the time at which it was enqueued. Later pages
-    keep the ``since`` of the first. An action refuses a ``key_prefix`` of more than 184 bytes.
+    ``key_prefix`` is the beginning of its key, case-sensitively. ``since`` (inclusive, in ms since the epoch)
+    applies to the time at which a job ended or was dead-lettered, and for any other job to the time at which it was
+    enqueued. Later pages keep the ``since`` of the first. An action refuses a ``key_prefix`` of more than 184 bytes.
 
     Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
     """
@@ -124,8 +124,8 @@ class JobCountsRequest(Document):
 class JobCounts(Reply, kw_only=True):
     """The number of jobs of the function ``name`` in each state.
 
-    ``suspended`` counts the workflows that wait for a signal, a child or a timer.
-    ``ended`` counts those that are kept after they have finished or were cancelled, and the failed children of workflows.
+    ``suspended`` counts the workflows that wait for a signal, a child or a timer. ``ended`` counts those
+    that are kept after they have finished or were cancelled, and the failed children of workflows.
     ``queue`` has the settings of the function's own queue, and is missing while that is empty.
     """
 
@@ -163,16 +163,15 @@ class ActionRequest(JobFilter):
 class CancelRequest(ActionRequest):
     """Cancel jobs and workflows, even while they run. Each is cancelled on its own.
 
-    Select them by ``ids``, by ``queue`` and ``key``, or with the filter of a list of jobs, page by page. With ``ids``,
-    ``queue`` must be their function, if it is given. A filter selects no dead-lettered job unless its ``state`` says so.
-    It cancels a workflow before its children, and spares the children that have an undo or clean up. Other jobs that
-    were created after ``before``, or dead-lettered after it if ``state`` is ``failed``, are left alone; with a filter,
-    the default is the time of the first page. A key selects all its unfinished runs, and the result is that of the
-    oldest.
+    Select them by ``ids``, by ``queue`` and ``key``, or with the filter of a list of jobs, page by
+    page. With ``ids``, ``queue`` must be their function, if it is given. A filter selects no
+    dead-lettered job unless its ``state`` says so. It cancels a workflow before its children, and
+    spares the children that have an undo or clean up. Other jobs that were created after ``before``, or
+    dead-lettered after it if ``state`` is ``failed``, are left alone; with a filter, the default is the
+    time of the first page. A key selects all its unfinished runs, and the result is that of the oldest.
 
-    A job is kept as cancelled, and its worker stops it.
-    A workflow that has started first runs its compensations. A plain task is deleted if it is held, or if its queue is not
-    named like ``APP/FUNCTION``.
+    A job is kept as cancelled, and its worker stops it. A workflow that has started first runs its
+    compensations. A plain task is deleted if it is held, or if its queue is not named like ``APP/FUNCTION``.
 
     A retry with the same idempotency key changes nothing twice. So with a filter and a key, but without ``before``, the
     first page is empty: repeat the request with the reply's ``next`` as ``cursor``, until a reply has no ``next``.
@@ -183,9 +182,9 @@ class CancelRequest(ActionRequest):
 class RequeueRequest(ActionRequest):
     """Run jobs again, with their failure counts reset to 0. They are selected as for a cancellation.
 
-    A filter selects those that are dead-lettered or wait for a retry. By id or key, a job can also be finished or
-    cancelled. Jobs that were last changed after ``before`` are left alone, so one that fails again is not requeued twice.
-    ``to`` moves them to that queue instead of their own; by id also those that have not run yet.
+    A filter selects those that are dead-lettered or wait for a retry. By id or key, a job can also be finished
+    or cancelled. Jobs that were last changed after ``before`` are left alone, so one that fails again is not
+    requeued twice. ``to`` moves them to that queue instead of their own; by id also those that have not run yet.
 
     A workflow resumes at its failed step. It is refused if no step would run.
     """
@@ -196,8 +195,8 @@ class RequeueRequest(ActionRequest):
 class ActionResult(Reply, kw_only=True, omit_defaults=True):
     """What has happened to one job, or would happen without ``dry_run``.
 
-    ``cancel_requested`` means that a workflow ends only when a worker has run its compensations. ``detail`` says why a job
-    is ``unchanged`` or ``refused``, and what to run instead. ``needs_fork`` says that this is a fork.
+    ``cancel_requested`` means that a workflow ends only when a worker has run its compensations. ``detail`` says
+    why a job is ``unchanged`` or ``refused``, and what to run instead. ``needs_fork`` says that this is a fork.
     """
 
     id: str
@@ -209,8 +208,8 @@ class ActionResult(Reply, kw_only=True, omit_defaults=True):
 class ActionReply(TopLevelReply, kw_only=True):
     """A result for each selected job; for ``ids`` in their order. If there is another page, ``next`` is its cursor.
 
-    With a filter, ``before`` is the time at which the selection was made. Send that of a dry run with the real request, so
-    that no newer job is changed.
+    With a filter, ``before`` is the time at which the selection was made. Send that of a dry run
+    with the real request, so that no newer job is changed.
 
     ``results`` has at most ``max_results`` of each outcome. ``counts`` has the number of all results by outcome, and
     ``needs_fork`` the number of those that need a fork.
@@ -226,9 +225,9 @@ class ActionReply(TopLevelReply, kw_only=True):
 class RerunRequest(Document):
     """Enqueue a new job like the one with ``id``. This needs ``read`` and ``insert``.
 
-    The job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments, group,
-    priority and headers, and a workflow starts at its first step. A kept job also passes on its key, which needs ``change``.
-    The request is refused if the arguments include other jobs, or were not recorded in full.
+    The job must be kept as finished or cancelled, or have a record in the history. The new one gets its arguments,
+    group, priority and headers, and a workflow starts at its first step. A kept job also passes on its key, which
+    needs ``change``. The request is refused if the arguments include other jobs, or were not recorded in full.
     """
 
     id: Id
@@ -261,13 +260,14 @@ class BulkRequest(TaskFilter, kw_only=True):
 class DeleteTasksRequest(BulkRequest, kw_only=True):
     """Delete the unclaimed tasks that match a filter, page by page. This needs ``read`` and ``delete``.
 
-    Give one ``queue``, or a ``group`` and the ``path`` of a function or app. A path selects all queues at or below it that
-    you may read, so an app's path includes the group's schedules, even those that have run since ``before``.
+    Give one ``queue``, or a ``group`` and the ``path`` of a function or app. A path selects all queues at or below
+    it that you may read, so an app's path includes the group's schedules, even those that have run since ``before``.
 
-    The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left alone; the default is
-    the time of the first page. Workflows that have not ended are skipped without ``force``, because their compensations
-    would not run. With ``group``, so are their unfinished children. A page that is retried does not count the tasks that
-    it has already deleted. With an idempotency key, the first page needs ``before``, so that a retry spares later tasks.
+    The filter is as in a list of jobs. Tasks that were inserted or changed after ``before`` are left
+    alone; the default is the time of the first page. Workflows that have not ended are skipped
+    without ``force``, because their compensations would not run. With ``group``, so are their
+    unfinished children. A page that is retried does not count the tasks that it has already deleted.
+    With an idempotency key, the first page needs ``before``, so that a retry spares later tasks.
     """
 
     queue: Selector[Annotated[str, Meta(max_length=256)]] = UNSET

@@ -27,13 +27,13 @@ class Member(Reply):
     time. ``clock_offset_ms`` is the offset from the median of the voters' clocks, or null if unknown.
 
     ``verified`` is the log index up to which the node's state is known to equal that of the answering node, or 0 if
-    unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null if
-    unknown. With ``is_full``, its disk is nearly full, so it cannot lead. With ``disk_stalled``, its disk does not
+    unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null
+    if unknown. With ``is_full``, its disk is nearly full, so it cannot lead. With ``disk_stalled``, its disk does not
     finish writes, so it acknowledges no change. ``outage`` says why a Raft node cannot serve, if that has lasted 3 s.
 
-    ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and its own problems.
-    So are ``memory_bytes``, the memory that its tasks take, and ``value_file_bytes``, the disk space of the values that
-    it has moved out of memory. Both are null if unknown.
+    ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and
+    its own problems. So are ``memory_bytes``, the memory that its tasks take, and ``value_file_bytes``,
+    the disk space of the values that it has moved out of memory. Both are null if unknown.
     """
 
     id: str

@@ -128,9 +128,10 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
       For a function that a worker has declared, it is ``priority``: the highest first, and the oldest among equals.
-    - ``rate`` and ``rate_per_group`` allow ``burst`` claims at once after an idle period; by default, one second's worth.
-      If both are set, ``burst`` can only lower that default for ``rate``.
-    - Removing ``paused`` with ``only``, or setting it to false that way, also ends a worker's snooze of the whole queue.
+    - ``rate`` and ``rate_per_group`` allow ``burst`` claims at once after an idle period; by default,
+      one second's worth. If both are set, ``burst`` can only lower that default for ``rate``.
+    - Removing ``paused`` with ``only``, or setting it to false that way, also ends a worker's
+      snooze of the whole queue.
     - For ``max_running_per_group``, ``rate_per_group`` and the order ``strict``, tasks without a group are one group.
     - ``batch_size`` (default 1), ``batch_wait_ms`` (default 0) and ``batch_per_group`` apply only to claims with
       ``batch_queues``. The three settings for each group imply ``batch_per_group``, and so does a group's plan.

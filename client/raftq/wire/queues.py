@@ -66,7 +66,8 @@ class Queue(TopLevelReply, kw_only=True):
     function: str = ""  # the work queue to which this one belongs, or its own name
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
     pool: str | UnsetType = UNSET  # the worker pool of ``function``, unless it is the default one
-    # What ``max_running`` limits: the claimed tasks or batches, and the workflows that have started. Default: ``claimed``.
+    # What ``max_running`` limits: the claimed tasks or batches, and the workflows that have
+    # started. Default: ``claimed``.
     running: int | UnsetType = UNSET
     # The ready tasks that are such workflows; no limit applies to them.
     woken: int | UnsetType = UNSET
@@ -75,8 +76,8 @@ class Queue(TopLevelReply, kw_only=True):
 class QueuesTotal(TopLevelReply, kw_only=True):
     """The numbers of tasks in all queues that match, by state.
 
-    Scale workers by ``demand``. It is ``claimable`` + ``claimed``, but while too few workers run to reach a rate limit, its
-    waiting tasks count up to half the number of its claimed ones.
+    Scale workers by ``demand``. It is ``claimable`` + ``claimed``, but while too few workers run to
+    reach a rate limit, its waiting tasks count up to half the number of its claimed ones.
     """
 
     queues: int

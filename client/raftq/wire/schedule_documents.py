@@ -55,12 +55,13 @@ class GetScheduleRequest(Document):
 class ScheduleInfo(TopLevelReply, kw_only=True):
     """A schedule: the fields with which it was set, and its state. Times are milliseconds since the epoch.
 
-    ``due`` is the time of the next run, or null while the schedule is paused. If it has passed, ``error`` may say why the
-    run is not enqueued yet. ``set_by`` names the token that has last set the schedule, and ``last_job`` its last run.
-    A schedule in code is deleted a week after ``undeclared_since``, its first run since a worker last declared it.
+    ``due`` is the time of the next run, or null while the schedule is paused. If it has passed,
+    ``error`` may say why the run is not enqueued yet. ``set_by`` names the token that has last set
+    the schedule, and ``last_job`` its last run. A schedule in code is deleted a week after
+    ``undeclared_since``, its first run since a worker last declared it.
 
-    A list leaves ``next_times`` and ``runs`` empty. Otherwise they have the next five times, and the oldest 100 runs that
-    have neither ended nor failed, without their values, if you may read the function.
+    A list leaves ``next_times`` and ``runs`` empty. Otherwise they have the next five times, and the
+    oldest 100 runs that have neither ended nor failed, without their values, if you may read the function.
     """
 
     queue: str
@@ -111,17 +112,18 @@ class ScheduleRequest(Document, kw_only=True):
 class SetScheduleRequest(ScheduleRequest, kw_only=True):
     """Create or replace the schedule with ``key`` of the job or workflow ``queue``, which is ``APP/FUNCTION``.
 
-    This needs ``insert`` and ``change`` on ``APP/raftq-schedules``, and ``insert`` on the function. The empty key is for
-    workers, which declare the schedule in the function's code. Every change of that one also needs ``change`` on
+    This needs ``insert`` and ``change`` on ``APP/raftq-schedules``, and ``insert`` on the function. The empty key is
+    for workers, which declare the schedule in the function's code. Every change of that one also needs ``change`` on
     ``APP/raftq-functions``, and it is deleted if it is not set again for a week. The nodes enqueue the runs.
 
-    ``schedule`` is a cron expression in ``timezone``, or an interval of at least a second, such as ``15m``, which counts
-    from ``start`` or else from the epoch. No run is planned before ``start`` or after ``end``, and each is delayed by up to
-    ``jitter_ms``. Without ``overlap``, a run is skipped while the last one runs.
+    ``schedule`` is a cron expression in ``timezone``, or an interval of at least a second, such as ``15m``,
+    which counts from ``start`` or else from the epoch. No run is planned before ``start`` or after ``end``,
+    and each is delayed by up to ``jitter_ms``. Without ``overlap``, a run is skipped while the last one runs.
 
-    Each run gets ``arguments``, ``headers``, ``group``, ``priority``, ``keep_ms`` and ``expires_ms``. Without ``history``, it
-    is not recorded. ``arguments`` is an object, which the node does not compare with the function's parameters. ``meta`` is
-    that of a job header, and only the Python client sends it. With ``headers``, they have at most 16 KiB.
+    Each run gets ``arguments``, ``headers``, ``group``, ``priority``, ``keep_ms`` and
+    ``expires_ms``. Without ``history``, it is not recorded. ``arguments`` is an object, which the
+    node does not compare with the function's parameters. ``meta`` is that of a job header, and only
+    the Python client sends it. With ``headers``, they have at most 16 KiB.
 
     A replaced schedule keeps its pause and a run that is due. Its next run moves only if its times have changed. If its
     arguments have, the next run cancels a last one that is neither running nor a started workflow. A schedule without
@@ -170,8 +172,8 @@ class ScheduleReply(TopLevelReply, kw_only=True):
 class TriggerScheduleRequest(ScheduleRequest, kw_only=True):
     """Enqueue a run of a schedule now. This needs ``read`` on ``APP/raftq-schedules``, and ``insert`` on the function.
 
-    The schedule may be paused, and its next run keeps its time. One without overlap is refused while a run is unfinished,
-    unless that is outdated and can be cancelled. With ``group``, so is one that has another group.
+    The schedule may be paused, and its next run keeps its time. One without overlap is refused while a run is
+    unfinished, unless that is outdated and can be cancelled. With ``group``, so is one that has another group.
     """
 
 

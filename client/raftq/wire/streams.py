@@ -17,9 +17,9 @@ EventType = Literal["chunk", "retry", "discard", "truncated", "end"]
 class StreamRequest(Document):
     """The output of a job or workflow after the cursor ``after``; 0 is the beginning. Every node accepts every cursor.
 
-    With ``wait_ms``, the node waits up to that long for an event. With ``Accept: text/event-stream``, it sends each
-    event as an unnamed server-sent event with its cursor as the id, and ``Last-Event-ID`` overrides ``after``. Close the
-    connection at the event ``end``, or a browser reconnects and gets it again.
+    With ``wait_ms``, the node waits up to that long for an event. With ``Accept: text/event-stream``, it
+    sends each event as an unnamed server-sent event with its cursor as the id, and ``Last-Event-ID``
+    overrides ``after``. Close the connection at the event ``end``, or a browser reconnects and gets it again.
     """
 
     id: Id
@@ -33,11 +33,12 @@ class StreamEvent(Reply, omit_defaults=True):
     - ``chunk``: the job, the workflow, or its ``step`` has emitted ``value``.
     - ``retry``: the job or the ``step`` runs again. Discard all earlier chunks with the same ``step``.
     - ``discard``: the ``step`` has failed or was cancelled, or its result was rejected. Discard its chunks likewise.
-    - ``truncated``: you have missed events, because a stream keeps only its newest 16 MiB. They may have discarded chunks
-      that you have. It has no ``at``.
+    - ``truncated``: you have missed events, because a stream keeps only its newest 16 MiB. They may
+      have discarded chunks that you have. It has no ``at``.
     - ``end``: the run is over, with this ``state``. It has no ``at``, and only a requeue continues the stream.
 
-    ``step`` is the number of the step's first attempt. After a restart of the workflow, it has a prefix, as in ``12.3``.
+    ``step`` is the number of the step's first attempt. After a restart of the workflow, it has a
+    prefix, as in ``12.3``.
     """
 
     type: Open[EventType]

@@ -36,8 +36,8 @@ class LogsRequest(Document):
 class LogRecord(Reply, omit_defaults=True):
     """One record of a log. ``at`` is the log time at which it was added.
 
-    A journal has the type ``entry`` only. A stream has ``output``, ``retry`` and ``discard``, with the step as ``name``.
-    An inbox has:
+    A journal has the type ``entry`` only. A stream has ``output``, ``retry`` and ``discard``, with
+    the step as ``name``. An inbox has:
 
     - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, and then
       ``reason_code`` is ``token``, or else its claimant. ``text`` is the post's ``by``.

@@ -62,9 +62,9 @@ class WorkflowStart(Document):
 class StartWorkflowRequest(WorkflowStart, kw_only=True):
     """Start a workflow with its ``arguments`` by name, at most 16 MiB as JSON.
 
-    While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's id. With
-    ``if_key_exists`` ``replace``, the new workflow takes the key, and starts once a running one has ended. That needs the
-    permission ``change``. The other fields are as in an insert.
+    While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's
+    id. With ``if_key_exists`` ``replace``, the new workflow takes the key, and starts once a running
+    one has ended. That needs the permission ``change``. The other fields are as in an insert.
     """
 
     workflow: Annotated[str, Meta(min_length=1, max_length=MAX_WORKFLOW_BYTES)]
@@ -94,9 +94,10 @@ class WorkflowSelection(Document):
 class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. It is buffered until received.
 
-    ``value`` has at most 256 KiB as JSON. Of a token's signals with the same ``name`` and ``signal_id``, only the first
-    counts. The default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
-    For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
+    ``value`` has at most 256 KiB as JSON. Of a token's signals with the same ``name`` and
+    ``signal_id``, only the first counts. The default of ``signal_id`` is the idempotency key. The
+    sender is the token's name, or ``claimant`` without tokens. For five minutes, a retry by ``key``
+    gets the first response, even if another workflow has the key by then.
 
     ``meta`` has the time zones and unset fields in ``value``, and counts towards its size. Only Python needs it.
 
@@ -126,7 +127,8 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     ``wait_ms``, the response has the ``signal_id`` and a ``state``:
 
     - ``consumed``: the workflow has received the value, which is no update. Only this and ``replied`` are a success.
-    - ``replied``, ``rejected``: it has answered the update, with ``reply`` and perhaps ``reply_meta``, or with ``reason``.
+    - ``replied``, ``rejected``: it has answered the update, with ``reply`` and perhaps
+      ``reply_meta``, or with ``reason``.
     - ``unanswered``: it has received the update, and may have acted on it, but you get no reply.
     - ``pending``: the time has passed. It has received the update, and can still answer.
     - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
@@ -151,10 +153,10 @@ class DeliveryReply(TopLevelReply, kw_only=True):
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
     """Run a workflow again that has ended, has failed or does not match its code: the one with ``id``, or with ``workflow`` and ``key``.
 
-    The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
-    others with new idempotency keys. The default is the workflow's ``fork_step``, unless it has ``fork_needs_step``.
-    A workflow can be forked only once, and
-    not while a newer one has its key. A child cannot be forked. A retry with the same idempotency key starts no second one.
+    The new workflow takes over the key and the pending compensations. It reuses the steps before
+    ``step``, and runs the others with new idempotency keys. The default is the workflow's ``fork_step``,
+    unless it has ``fork_needs_step``. A workflow can be forked only once, and not while a newer one has
+    its key. A child cannot be forked. A retry with the same idempotency key starts no second one.
     """
 
     step: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
@@ -178,8 +180,8 @@ class WorkflowsRequest(WorkflowSelection):
     the ``path`` of an app or function, ``state``,
     ``group``, ``key_prefix``, and the ``signal`` that they wait for (``*`` for any). ``top_level`` leaves out children.
 
-    Send ``next`` of a response as ``cursor``, with the same filters. A workflow keeps its position when its state changes,
-    so none is skipped or repeated. A page can be short or empty without being the last one.
+    Send ``next`` of a response as ``cursor``, with the same filters. A workflow keeps its position when its
+    state changes, so none is skipped or repeated. A page can be short or empty without being the last one.
     """
 
     path: Selector[QueuePath] = UNSET
@@ -196,15 +198,16 @@ class WorkflowsRequest(WorkflowSelection):
 class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     """A workflow. Its state is ``suspended`` while it waits for a timer, a signal or a child; ``waits`` says for which.
 
-    ``status`` says what it is doing, such as "waiting for signal approval". ``progress`` is its ``flow.progress``.
-    ``maps`` and ``signal_waits`` are part of the timeline. Each is one row, which stands for the ``steps`` that refer to it.
+    ``status`` says what it is doing, such as "waiting for signal approval". ``progress`` is its
+    ``flow.progress``. ``maps`` and ``signal_waits`` are part of the timeline. Each is one row,
+    which stands for the ``steps`` that refer to it.
 
-    ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
-    for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
-    numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork, if there is one, and
-    ``successor`` the id of its fork. If it has ended or failed and cannot be requeued, ``requeue_refusal`` says why, and
-    what to run instead. ``fork_needs_step`` says that a fork must name its step, because it may repeat one that has
-    succeeded and was not compensated, or contradict the answer to an update.
+    ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that
+    waits for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and
+    ``repeats``, the numbers of the steps that a requeue runs again. ``fork_step`` is the default step of a fork,
+    if there is one, and ``successor`` the id of its fork. If it has ended or failed and cannot be requeued,
+    ``requeue_refusal`` says why, and what to run instead. ``fork_needs_step`` says that a fork must name its step,
+    because it may repeat one that has succeeded and was not compensated, or contradict the answer to an update.
 
     ``truncated`` says that the timeline lacks rows. It has at most 20,000 rows of each kind and 4 MiB of values;
     further values are ``"<omitted>"``.
@@ -212,8 +215,8 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     ``ended`` is when it last changed, if it has finished, failed or was cancelled. ``archived`` says that only the job
     history has it: it can no longer be requeued or forked, and large arguments and results are omitted.
 
-    A list omits arguments, and a result with its ``progress`` and ``successor``, above 256 KiB. Then ``value_size`` has the
-    bytes of both, and ``value_start`` the beginning of the arguments' JSON.
+    A list omits arguments, and a result with its ``progress`` and ``successor``, above 256 KiB. Then
+    ``value_size`` has the bytes of both, and ``value_start`` the beginning of the arguments' JSON.
     """
 
     id: str

@@ -54,7 +54,9 @@ export class RetryError extends Error {
   }
 }
 
-/** Runs the job again after `delayMs`, without a failure. `scope` also holds back its group or queue, for up to a day. */
+/**
+ * Runs the job again after `delayMs`, without a failure. `scope` also holds back its group or queue, for up to a day.
+ */
 export class Snooze extends Error {
   override name = "Snooze";
   readonly delayMs: number;

@@ -93,7 +93,9 @@ export class Transport {
     }
   }
 
-  /** Like `call`, but outlasts any outage. Only for requests that do no harm if repeated after their key has expired. */
+  /**
+   * Like `call`, but outlasts any outage. Only for requests that do no harm if repeated after their key has expired.
+   */
   async persist<R>(
     method: Method,
     path: string,

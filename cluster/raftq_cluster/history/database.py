@@ -1,9 +1,9 @@
 """The interface between the history's SQL and the databases that run it.
 
-The SQL exists once, in ``search`` and ``store``. Their functions are *SQL generators*: they yield statements and are
-sent the resulting rows. A database runs a whole generator, so SQLite needs one switch to its thread and not one for each
-statement. The SQL is PostgreSQL's and SQLite's common subset, with ``?`` for parameters, the schema raftq for tables, and
-``LIKE`` for a match that ignores the case of ASCII letters.
+The SQL exists once, in ``search`` and ``store``. Their functions are *SQL generators*: they yield statements
+and are sent the resulting rows. A database runs a whole generator, so SQLite needs one switch to its thread
+and not one for each statement. The SQL is PostgreSQL's and SQLite's common subset, with ``?`` for
+parameters, the schema raftq for tables, and ``LIKE`` for a match that ignores the case of ASCII letters.
 """
 
 from collections.abc import Generator, Sequence

@@ -1,8 +1,8 @@
 """Delete rows early when the store is too large: the oldest of the prefix that takes the most space.
 
-So a busy team shortens only its own history, until it has no more than the others. Triggers keep the table
-``history_usage`` up to date, whichever statement adds or deletes a row. ``SCHEMA`` has SQLite's; PostgreSQL's are in its
-schema.
+So a busy team shortens only its own history, until it has no more than the others. Triggers keep
+the table ``history_usage`` up to date, whichever statement adds or deletes a row. ``SCHEMA`` has
+SQLite's; PostgreSQL's are in its schema.
 """
 
 from typing import Final

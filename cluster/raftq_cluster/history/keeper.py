@@ -201,8 +201,9 @@ class History:
     async def _wait_for_batch(self) -> None:
         """Wait until a write is due.
 
-        Jobs end in another order than that of their ids, so a transaction rewrites most pages of a backlog's part of
-        that index, however few rows it adds. A busy node therefore collects a full batch (``scripts/bench job-writes``).
+        Jobs end in another order than that of their ids, so a transaction rewrites most pages of a
+        backlog's part of that index, however few rows it adds. A busy node therefore collects a
+        full batch (``scripts/bench job-writes``).
         """
         recorder, size_bytes = self._recorder, 0
         for _ in range(MAX_INTERVALS):
@@ -281,7 +282,8 @@ class History:
     async def _end_of_retention(self, last_expiry: int, pattern: str = "*") -> int:
         """Estimate when the last record of a pattern expires on any node. ``last_expiry`` is that of this node's rows.
 
-        The settings count too, because this node may lack rows. But only rows show the retention that functions declare.
+        The settings count too, because this node may lack rows. But only rows show the retention
+        that functions declare.
         """
         settings = (await self._backend.read(AllSettings(), stale=True)).value
         retentions = [row.history_ms or 0 for row in settings if overlap(row.pattern, pattern)]

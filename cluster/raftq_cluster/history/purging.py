@@ -3,8 +3,8 @@
 A deletion takes rows out of the tables. Their bytes are still in unused parts of the database, and the tasks that they
 describe are in the log, perhaps in a snapshot, and in value files. So after a deletion the node purges all of these.
 
-The snapshot of that purge still has the idempotency records of the last minutes, with the ids, keys and groups of deleted
-tasks. So a second purge follows when those records have expired.
+The snapshot of that purge still has the idempotency records of the last minutes, with the ids, keys
+and groups of deleted tasks. So a second purge follows when those records have expired.
 
 Nothing durable says that a purge is done: a node purges after each start, for as long as a deletion is in force.
 So a crash, a copied file or a recovered directory cannot make it skip one.

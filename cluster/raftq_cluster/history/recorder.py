@@ -3,8 +3,8 @@
 Applying an entry never waits for the history. If the buffer is full, its oldest entries are dropped. Each entry knows
 the span of the log that it stands for, so the store sees a gap wherever spans do not meet.
 
-Large values must neither fill the buffer nor be loaded from disk without a limit. So while the buffer is half full, each
-prefix can add only a few of them between two writes. Its other large events lose their contents.
+Large values must neither fill the buffer nor be loaded from disk without a limit. So while the buffer is half
+full, each prefix can add only a few of them between two writes. Its other large events lose their contents.
 """
 
 from collections import Counter, deque

@@ -1,7 +1,7 @@
 """Turn the state machine's history events into the rows of the history table. Pure.
 
-A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the log index followed by
-the number of the event, so it is the same on all nodes.
+A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the
+log index followed by the number of the event, so it is the same on all nodes.
 """
 
 import re

@@ -1,8 +1,8 @@
 """The SQL generators that read the history: searches, the attempts of a record, and statistics. See ``database``.
 
-A search walks one index backwards in time, and tests its other filters on each row. It chooses the index itself, and hides
-the other columns from the query planner in expressions such as ``outcome + 0``. So it can limit how many rows and
-characters one statement examines, and return a cursor instead of running for long.
+A search walks one index backwards in time, and tests its other filters on each row. It chooses the index
+itself, and hides the other columns from the query planner in expressions such as ``outcome + 0``. So it can
+limit how many rows and characters one statement examines, and return a cursor instead of running for long.
 """
 
 import re

@@ -51,7 +51,8 @@ DONE: Final = "done"  # for SUBMIT: (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
 # For READ, CALL, STATUS or EXPORT: (log index, the rows, reply or status).
 RESPONSE: Final = "response"
-# Refuses READ, CALL or EXPORT: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
+# Refuses READ, CALL or EXPORT: (log index, the refusal as an outcome, the name of the request's
+# field that is wrong or "").
 REFUSAL: Final = "refusal"
 CHUNK: Final = "chunk"  # for EXPORT: bytes. From the link, without a body: send the next ones.
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one

@@ -44,8 +44,9 @@ def squares():
 
 squares()
 """
-# Wagtail 8.1.1 enqueues several index tasks for a new page. With SQLite, each looks for the page's entry and then inserts
-# it (``add_items`` in modelsearch), so the second of two concurrent ones raises IntegrityError. Its retry succeeds.
+# Wagtail 8.1.1 enqueues several index tasks for a new page. With SQLite, each looks for the page's
+# entry and then inserts it (``add_items`` in modelsearch), so the second of two concurrent ones
+# raises IntegrityError. Its retry succeeds.
 SETTINGS = """
 TASKS = {"default": {"BACKEND": "raftq.django.RaftqBackend", "OPTIONS": {"attempts": 3}}}
 DATABASES["default"]["OPTIONS"] = {

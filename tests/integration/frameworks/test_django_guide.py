@@ -80,7 +80,8 @@ assert Client().post("/orders", {"email": "ada@example.org"}).status_code == 201
 from orders import jobs
 jobs.confirm.enqueue(1)
 """
-# Two tasks and two jobs each select a tenant on their connection, as django-tenants does, and read it when all four have.
+# Two tasks and two jobs each select a tenant on their connection, as django-tenants does, and read
+# it when all four have.
 TENANTS = """
 import asyncio
 from asgiref.sync import sync_to_async

@@ -1,4 +1,5 @@
-// Uses the types generated from tests/support/apps/written.py. A test appends the JSON that Python writes. It never runs.
+// Uses the types generated from tests/support/apps/written.py. A test appends the JSON that Python
+// writes. It never runs.
 import type { TestsSupportAppsWritten as Written } from "./written_types.js";
 
 declare const event: Written["/written/event_external"]["args"]["given"];

@@ -1,7 +1,7 @@
 """Hard cases for a value that a workflow stores before a deploy, and replays after it.
 
-Each function defines the classes of one release. It returns a step's return type hint, a function that makes the result,
-and what must happen: a condition on the replayed value (and on the original), or ``Refused``, or ``Waits``.
+Each function defines the classes of one release. It returns a step's return type hint, a function that makes the
+result, and what must happen: a condition on the replayed value (and on the original), or ``Refused``, or ``Waits``.
 """
 
 import collections

@@ -1,8 +1,9 @@
 """The codec's rule for deploys, on generated pairs of an old and a new class, in both directions.
 
-If a deploy only adds optional fields, removes fields or moves classes, a stored value keeps its other fields. It waits
-only if the new class forbids its keys, or a union has become ambiguous. Whatever the deploy, no stored member of a union
-is read as another member. What cannot be read raises TypeError, on which a job or a workflow waits for compatible code.
+If a deploy only adds optional fields, removes fields or moves classes, a stored value keeps its
+other fields. It waits only if the new class forbids its keys, or a union has become ambiguous.
+Whatever the deploy, no stored member of a union is read as another member. What cannot be read
+raises TypeError, on which a job or a workflow waits for compatible code.
 """
 
 from contextlib import suppress

@@ -445,8 +445,8 @@ class Channel(virtual.Channel):
     def deliver_next(self) -> bool:
         """Deliver one message to its consumer, if the prefetch limit allows it. Return whether one was delivered.
 
-        If a message makes a worker raise an exception, the message goes to the dead-letter queue. Otherwise it would crash
-        one worker after another.
+        If a message makes a worker raise an exception, the message goes to the dead-letter queue.
+        Otherwise it would crash one worker after another.
         """
         if self._unstarted:
             self._start_consumers()

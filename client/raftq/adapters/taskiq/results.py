@@ -37,7 +37,8 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     async def set_result(self, task_id: str, result: TaskiqResult[R]) -> None:
         """Store a result, retrying until a node responds, because Taskiq deletes the task even if this call fails.
 
-        If the result cannot be stored, raise, but first store an error, so that the task's caller does not wait forever.
+        If the result cannot be stored, raise, but first store an error, so that the task's caller
+        does not wait forever.
         """
         try:
             await self._write(task_id, result)

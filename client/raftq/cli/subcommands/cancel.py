@@ -43,10 +43,10 @@ def command(
     The worker notices when it next renews the lease, and stops the work. A synchronous function can only be stopped
     while it runs Python code, so a blocking call in a library finishes first. Completed work is not rolled back.
 
-    A job is kept as cancelled, and the jobs that need its success are cancelled too. A workflow first finishes its running
-    steps, and runs its compensations. That needs a free worker, and the end of any pause. Its children under PATH are
-    cancelled at once, unless they have an undo. Any other task is deleted if a worker holds it, or if its queue is not
-    named APP/FUNCTION.
+    A job is kept as cancelled, and the jobs that need its success are cancelled too. A workflow
+    first finishes its running steps, and runs its compensations. That needs a free worker, and the
+    end of any pause. Its children under PATH are cancelled at once, unless they have an undo. Any
+    other task is deleted if a worker holds it, or if its queue is not named APP/FUNCTION.
     """
     from raftq.cli.job_actions import Tally, fields_of
     from raftq.wire.jobs import CHANGED, CancelRequest

@@ -30,8 +30,8 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> None:
     """Write all tasks, docs and settings into FILE, or to stdout (-).
 
-    The cluster stays online. If it has shards, FILE has all of them. FILE exists only when the export is complete. It contains the values of all tasks, so
-    protect it like the nodes' data. With tokens, this needs admin on *.
+    The cluster stays online. If it has shards, FILE has all of them. FILE exists only when the export is complete.
+    It contains the values of all tasks, so protect it like the nodes' data. With tokens, this needs admin on *.
     """
     import asyncio
 

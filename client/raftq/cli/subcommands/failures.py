@@ -84,8 +84,8 @@ def command(
 ) -> int:
     """Count failed tasks by error, the most frequent error first.
 
-    Errors that differ only in numbers and ids are counted together. PATH is an app, a function or a queue. If no task has
-    failed permanently, --why explains an error of tasks that will be retried.
+    Errors that differ only in numbers and ids are counted together. PATH is an app, a function or a
+    queue. If no task has failed permanently, --why explains an error of tasks that will be retried.
     """
     from raftq.cli.columns import FAILURES
 
@@ -146,7 +146,8 @@ def _explain(client: "Client", selection: _Selection, *, retrying: bool) -> "Fai
     from msgspec import UNSET
 
     for failure in selection.failures(client, retrying=retrying):
-        # A task that will be retried is still in its queue. A failed one is in a dead-letter queue, and came from origin.
+        # A task that will be retried is still in its queue. A failed one is in a dead-letter queue,
+        # and came from origin.
         queue = failure.queue if retrying else failure.origin
         if queue:
             error = failure.error or UNSET

@@ -41,9 +41,9 @@ def command(
 ) -> int:
     """Continue a workflow that has ended, has failed or does not match its code as a new workflow, and print its id.
 
-    The new workflow takes over the key and the pending compensations, so a workflow can be forked only once. It reuses
-    the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
-    for confirmation. PATH is an app, a function or a dead-letter queue.
+    The new workflow takes over the key and the pending compensations, so a workflow can be forked only
+    once. It reuses the steps before --step, and runs the others with new idempotency keys. The command
+    first names these steps, and asks for confirmation. PATH is an app, a function or a dead-letter queue.
     """
     from raftq.wire.jobs import key_prefix_error
 

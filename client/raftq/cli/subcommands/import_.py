@@ -54,8 +54,9 @@ def command(
 ) -> None:
     """Load FILE, or stdin (-), into an empty store.
 
-    The command succeeds only if the store then has the same digest as the file. If an import stops with an error, run
-    it again with the same file: it resumes. With shards, the store is the node's own shard. With tokens, this needs admin on *.
+    The command succeeds only if the store then has the same digest as the file. If an import stops
+    with an error, run it again with the same file: it resumes. With shards, the store is the node's
+    own shard. With tokens, this needs admin on *.
     """
     has_import_arguments = path or is_dry_run or is_paused or replaces
     if (abandon and has_import_arguments) or not (abandon or path):

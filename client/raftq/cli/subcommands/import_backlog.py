@@ -1,7 +1,7 @@
 """``raftq import celery|rq|taskmaster|perfectqueue``: import the pending tasks of another queue system into raftq.
 
-The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes them, they count in ``not_imported`` the tasks
-that they leave behind, by reason.
+The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes them, they count in
+``not_imported`` the tasks that they leave behind, by reason.
 """
 
 import re

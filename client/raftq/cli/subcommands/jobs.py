@@ -84,8 +84,9 @@ def command(
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs that match a filter.
 
-    PATH is the path of an app or of a function. Without filters and --by-function, a function without jobs is shown while
-    a worker serves its queue. --err, --error and --origin search the failed jobs, unless you give a state or --text.
+    PATH is the path of an app or of a function. Without filters and --by-function, a function
+    without jobs is shown while a worker serves its queue. --err, --error and --origin search the
+    failed jobs, unless you give a state or --text.
     """
     filters = given(filters)
     if filters.keys() & {"err", "error", "origin"} and "text" not in filters:

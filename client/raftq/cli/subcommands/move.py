@@ -22,8 +22,8 @@ def command(invocation: Invocation, queue: str, to: str, *, force: bool) -> int:
     Each task keeps its id, value, priority and due time, but loses its last error. Use it, for example, to move the
     jobs of a renamed function. Workflows are refused without --force.
 
-    Keys and groups' pauses and plans stay behind: a moved job's key can be used again, and its group runs unless you have
-    paused it in TO.
+    Keys and groups' pauses and plans stay behind: a moved job's key can be used again, and its
+    group runs unless you have paused it in TO.
     """
     from raftq.cli.job_actions import run_bulk
     from raftq.cli.suggestions import warn_if_unknown_queue

@@ -38,8 +38,8 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed. They keep their ids.
 
-    Their failure counts are reset to 0. An id can also be a scheduled, finished or cancelled job.
-    PATH is an app, a function or a dead-letter queue. Its claimed tasks are skipped, and its jobs that are waiting for a
+    Their failure counts are reset to 0. An id can also be a scheduled, finished or cancelled job. PATH is an
+    app, a function or a dead-letter queue. Its claimed tasks are skipped, and its jobs that are waiting for a
     retry also run immediately. A workflow resumes at its failed step; if that is not possible, use raftq fork.
     """
     from msgspec import UNSET

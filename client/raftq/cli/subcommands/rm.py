@@ -59,8 +59,9 @@ def command(
     With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
     kept, and so are those that are inserted or changed meanwhile.
 
-    With --group, it likewise deletes that group's jobs in all states, from the app or function PATH. An app's path includes
-    the group's schedules. Unfinished workflows and their children are kept, and the command fails if any task remains.
+    With --group, it likewise deletes that group's jobs in all states, from the app or function
+    PATH. An app's path includes the group's schedules. Unfinished workflows and their children are
+    kept, and the command fails if any task remains.
     """
     from raftq.cli.job_actions import fields_of
     from raftq.cli.reports import report_count

@@ -63,8 +63,8 @@ def command(
     """Send the signal NAME to a workflow, even before it waits for it.
 
     VALUE is JSON or plain text, by default true. With --wait, the reply to an update is printed as JSON. The exit
-    code is 3 if the update is rejected or its id had another value, 1 if it is consumed and gets no reply, 4 if the signal is dropped, as when
-    the workflow has ended or failed, and 7 if it can still be read or answered.
+    code is 3 if the update is rejected or its id had another value, 1 if it is consumed and gets no reply, 4 if
+    the signal is dropped, as when the workflow has ended or failed, and 7 if it can still be read or answered.
     """
     from raftq.cli.subcommands.put import parse_value
     from raftq.errors import OutcomeUnknown

@@ -59,8 +59,8 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
 
     The secret is not stored anywhere, so you cannot print it again.
 
-    PERMISSION is read, insert, claim, change, delete, admin, signal or all. PATTERN is a queue name, or a prefix followed by *. To
-    move tasks, a client needs delete on the old queue and insert on the new one.
+    PERMISSION is read, insert, claim, change, delete, admin, signal or all. PATTERN is a queue name, or a
+    prefix followed by *. To move tasks, a client needs delete on the old queue and insert on the new one.
 
     --file adds the token to that file. A node that was started with --tokens and the same file
     accepts it within a second. Without --file, the entry is printed on stderr.

@@ -557,7 +557,8 @@ class TimelineStep(Struct, kw_only=True):
 class TimelineMap(Struct, kw_only=True):
     """A ``flow.map`` of the function ``name`` over ``items`` items. The four counts are those of the children begun so far.
 
-    ``ended`` is 0 while one is open. ``slowest`` is the number of the step that has run longest of those that have ended.
+    ``ended`` is 0 while one is open. ``slowest`` is the number of the step that has run longest of
+    those that have ended.
     """
 
     number: int

@@ -289,8 +289,8 @@ def later_signals(
 ) -> tuple[list[wire.Signal], list[str]]:
     """Of the signals after the fork point, return those that it gets, and the names of those that must be sent again.
 
-    If one was read, no other with its name is kept: the second half of a double click would approve the fork's new work.
-    Nor is any from a full journal, which they might fill again.
+    If one was read, no other with its name is kept: the second half of a double click would approve
+    the fork's new work. Nor is any from a full journal, which they might fill again.
     """
     cut = _kept(entries, step, standing)
     kept = len(SignalLog([*cut.head, *cut.tail]).signals)

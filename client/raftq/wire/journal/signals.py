@@ -115,8 +115,8 @@ def received(event: Signal, at: int) -> ReceivedSignal:
 class SignalLog:
     """The signals of one journal, oldest first, without duplicates. Give it the entries in order.
 
-    With ``only``, it keeps the signals with the identities of those, without values. Of the others it keeps just a hash,
-    so that it can be told to :meth:`follow` new signals later.
+    With ``only``, it keeps the signals with the identities of those, without values. Of the others
+    it keeps just a hash, so that it can be told to :meth:`follow` new signals later.
     """
 
     def __init__(self, entries: Iterable[JournalEntry] = (), only: Iterable[Signal] = ()) -> None:

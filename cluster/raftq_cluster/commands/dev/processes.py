@@ -38,7 +38,8 @@ class Child:
         name: shown before its log lines.
         command: the module and its arguments.
         folder: its working directory, so that a node does not find your settings file; None: the current one.
-        http: its HTTP address, if it is a node. A node prints a line when it is ready, and its log is shown with ``name``.
+        http: its HTTP address, if it is a node. A node prints a line when it is ready, and its log
+            is shown with ``name``.
     """
 
     def __init__(

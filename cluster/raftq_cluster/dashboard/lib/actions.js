@@ -1,4 +1,5 @@
-// The node's verbs `cancel`, `requeue` and `rerun`, which have all the rules. The first two return a result for each id.
+// The node's verbs `cancel`, `requeue` and `rerun`, which have all the rules. The first two return
+// a result for each id.
 import { change, claimant } from './api.js'
 
 const act = (path) => async (ids, options = {}) =>

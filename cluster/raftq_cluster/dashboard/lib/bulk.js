@@ -1,5 +1,5 @@
-// Bulk actions, as in the CLI. The node selects and changes the tasks. Each action counts them first, and skips those that
-// are claimed or have changed since.
+// Bulk actions, as in the CLI. The node selects and changes the tasks. Each action counts them
+// first, and skips those that are claimed or have changed since.
 import { html } from './html.js'
 import { exact, line, shellQuote, tasks } from './format.js'
 import { describe, isChanged, sentence } from './actions.js'
@@ -42,7 +42,8 @@ async function* pagesOf(path, body) {
   }
 }
 
-// An action yields the node's replies for one selection. options: fields of the request, such as `before` and `dry_run`.
+// An action yields the node's replies for one selection. options: fields of the request, such as
+// `before` and `dry_run`.
 const jobAction = (path) => (each, options) => pagesOf(path, {
   ...(each.ids ? { ids: each.ids } : { ...filterOf(each), state: each.state ?? 'failed' }), max_results: CANARY_SIZE, ...options,
 })
@@ -63,8 +64,8 @@ async function sampleOf(each) {
   return (await read('/v1/tasks', { ...query, limit: CANARY_SIZE, omit_values: true })).tasks
 }
 
-// Returns the tally of a dry run, with the time of the selection and a sample. A long count shows its progress and can be
-// stopped.
+// Returns the tally of a dry run, with the time of the selection and a sample. A long count shows
+// its progress and can be stopped.
 async function count(action, selections) {
   const { now: before } = await get('/v1/time')
   const tally = { ...newTally(), before, sample: (await Promise.all(selections.map(sampleOf))).flat() }

@@ -63,7 +63,8 @@ export const searchForm = (fields, kind = '') => html`
 export const groupField = (group) => html`
   <label class="field">Group<input type="text" name="group" value="${group}" maxlength="64" pattern="\\s*\\S*\\s*" placeholder="all"></label>`
 
-// Restricts a page to one group, by its `urlOfGroup(name)`. With a label, it also has a field for the page's `onSearch`.
+// Restricts a page to one group, by its `urlOfGroup(name)`. With a label, it also has a field for
+// the page's `onSearch`.
 export const groupFilter = (group, label) => searchForm(
   [label && html`<label class="field text">${label}<input type="search"></label>`, groupField(group)], 'group-filter')
 

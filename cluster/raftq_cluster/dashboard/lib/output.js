@@ -1,5 +1,5 @@
-// <rq-output>: what a job or the steps of a workflow have emitted. It is empty until the first chunk.
-// It polls while the task runs, because a request that waits would hold one of the browser's six connections in each tab.
+// <rq-output>: what a job or the steps of a workflow have emitted. It is empty until the first chunk. It polls
+// while the task runs, because a request that waits would hold one of the browser's six connections in each tab.
 import { html, render } from './html.js'
 import { exact } from './format.js'
 import { section } from './components.js'
@@ -11,7 +11,8 @@ const MAX_TEXT = 100_000 // characters per step; the newest
 const MAX_STEPS = 20 // the newest
 
 class Output extends HTMLElement {
-  // { id, version, isRunning, steps }. A new version may have output, even after the end: a requeue continues the stream.
+  // { id, version, isRunning, steps }. A new version may have output, even after the end: a requeue
+  // continues the stream.
   set task(task) {
     if (this.source?.id !== task.id) {
       this.source = { cursor: 0, parts: new Map() }

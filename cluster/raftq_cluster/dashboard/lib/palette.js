@@ -1,5 +1,5 @@
-// The command palette: finds pages, queues, tasks, workflows by key, and the current page's actions. / opens it, ? lists
-// the shortcuts.
+// The command palette: finds pages, queues, tasks, workflows by key, and the current page's
+// actions. / opens it, ? lists the shortcuts.
 import { html, render } from './html.js'
 import { icon, queue } from './icons.js'
 import { queues } from './cluster.js'

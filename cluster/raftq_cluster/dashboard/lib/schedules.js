@@ -1,4 +1,5 @@
-// What the pages show of a schedule, and its actions. The function `queue` and a `key` address it; the key of the one in code is ''.
+// What the pages show of a schedule, and its actions. The function `queue` and a `key` address it;
+// the key of the one in code is ''.
 import { html } from './html.js'
 import { formatDuration, formatTime, line } from './format.js'
 import { state } from './icons.js'

@@ -36,7 +36,8 @@ const row = (each) => html`
     <td class="n wide">${['trigger', each.paused ? 'resume' : 'pause'].map((verb) => actionButton(verb, each, 'bare above'))}</td>
   </tr>`
 
-// Adds each schedule's ended runs among its function's latest records, and `last`: the task or the record of its last run.
+// Adds each schedule's ended runs among its function's latest records, and `last`: the task or the
+// record of its last run.
 async function withRuns(schedules, group) {
   const ids = schedules.map((each) => each.last_job).filter(Boolean)
   const tasks = ids.length ? (await read('/v1/tasks', { id: ids, limit: ids.length, omit_values: true })).tasks : []

@@ -54,7 +54,8 @@ from raftq_cluster.service.refusals import Refusal, over_limit
 # finish tasks. It is not higher, because h2 counts all open streams whenever a new one opens.
 MAX_STREAMS: Final = 2_000
 MAX_ANONYMOUS_STREAMS: Final = 8  # concurrent health checks without a token on one connection
-# The memory of a call without its headers and its message. If it were not charged, calls would cost their token nothing.
+# The memory of a call without its headers and its message. If it were not charged, calls would cost
+# their token nothing.
 STREAM_BYTES: Final = 4 * 2**10
 WINDOW_BYTES: Final = 2**20  # the flow-control window for data from the client
 MAX_HEADERS_BYTES: Final = 16 * 2**10

@@ -1,7 +1,7 @@
 """Message move tasks, which redrive dead letters. A task runs within the request that starts it.
 
-As in SQS, a redriven message is a new one: it has a new id, send time and receive count, and its retention starts again.
-One modification deletes the old task and inserts the new one, so a message is never lost or duplicated.
+As in SQS, a redriven message is a new one: it has a new id, send time and receive count, and its retention starts
+again. One modification deletes the old task and inserts the new one, so a message is never lost or duplicated.
 """
 
 import re

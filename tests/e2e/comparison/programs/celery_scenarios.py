@@ -15,7 +15,8 @@ options = app.conf.broker_transport_options = {"lease": LEASE_S} if IS_RAFTQ els
 app.conf.task_acks_late = "ACKS_LATE" in os.environ
 if "CRASHES" in os.environ and not IS_RAFTQ:
     options["visibility_timeout"] = LEASE_S
-    # Under gevent, kombu 5.7 restores messages only after 2 s without a reply, and by default Redis replies each second.
+    # Under gevent, kombu 5.7 restores messages only after 2 s without a reply, and by default Redis
+    # replies each second.
     options.update(polling_interval=3, unacked_restore_throttle=1)
 RECIPE = {"priority_steps": list(range(10)), "sep": ":", "queue_order_strategy": "priority"}
 if "RECIPE" in os.environ:
