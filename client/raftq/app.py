@@ -558,7 +558,8 @@ def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
         spec_of(function).arguments.encode((), {}, encode_custom, decode_custom)
     except TypeError as error:
         raise TypeError(
-            f"{error}. A schedule passes no arguments unless a program sets it: {function.name}.options(key=…).schedule(…)"
+            f"{error}. A schedule passes no arguments unless a program sets it: "
+            f"{function.name}.options(key=…).schedule(…)"
         ) from None
 
 

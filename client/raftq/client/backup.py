@@ -88,7 +88,8 @@ async def verify_addresses(
     problems = await asyncio.gather(*map(problem_at, addresses))
     if all(problems):
         raise Unavailable(
-            f"no HTTP port of the cluster {expected} can be reached: {problems[0]}. Pass one with --url http://HOST:PORT"
+            f"no HTTP port of the cluster {expected} can be reached: "
+            f"{problems[0]}. Pass one with --url http://HOST:PORT"
         )
     return [address for address, problem in zip(addresses, problems, strict=True) if not problem]
 

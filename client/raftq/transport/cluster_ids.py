@@ -81,7 +81,8 @@ class ClusterIds:
         node = self._nodes[index]
         if first is not None and _in_different_clusters(first, node):
             raise OtherCluster(
-                f"The call was not retried at {node.address}, because that node belongs to cluster {node.cluster_id}, and"
+                f"The call was not retried at {node.address}, "
+                f"because that node belongs to cluster {node.cluster_id}, and"
                 f" {first.address} to cluster {first.cluster_id}: name the nodes of one cluster in the URL"
             )
 

@@ -204,7 +204,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     tokens: Annotated[
         _File,
         Meta(
-            description="tokens and their permissions, from raftq token new; without this file, every client has full access"
+            description="tokens and their permissions, from raftq token new; "
+            "without this file, every client has full access"
         ),
     ] = ""
     authorize: Annotated[
@@ -242,7 +243,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     postgres_dsn: Annotated[
         str,
         Meta(
-            description="a connection string as for psql, such as postgresql://USER@HOST/NAME; the password comes from PGPASSWORD or ~/.pgpass",
+            description="a connection string as for psql, such as postgresql://USER@HOST/NAME; "
+            "the password comes from PGPASSWORD or ~/.pgpass",
             extra={"metavar": "DSN"},
         ),
     ] = ""
@@ -348,7 +350,8 @@ class Settings(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=1_000_000,
-            description="maximum number of requests per second on one text protocol connection; further ones are delayed. 0: no limit",
+            description="maximum number of requests per second on one text protocol connection; "
+            "further ones are delayed. 0: no limit",
             extra={"metavar": "N"},
         ),
     ] = 0

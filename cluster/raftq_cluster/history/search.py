@@ -191,7 +191,10 @@ def batch(
     """
     totals = f"ended, position, count(*) OVER w AS number, sum({ROW_CHARS}) OVER w AS chars"
     rows, parameters = select(totals, conditions, f"WINDOW w AS ({order} ROWS UNBOUNDED PRECEDING)")
-    sql = f"SELECT number, ended, position FROM ({rows}) AS totals WHERE number >= ? OR chars >= ? LIMIT 1"  # noqa: S608
+    sql = (
+        f"SELECT number, ended, position FROM ({rows}) AS totals "
+        "WHERE number >= ? OR chars >= ? LIMIT 1"
+    )  # noqa: S608
     for number, ended, position in (
         yield sql, [*parameters, max_rows, max_chars or MAX_PAGE_CHARS]
     ):

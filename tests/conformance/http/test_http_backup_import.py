@@ -299,7 +299,10 @@ async def test_import_times_out_on_stalled_sender() -> None:
 async def test_import_accepts_body_over_request_limit() -> None:
     async with serving(limits=Limits(max_body_bytes=10)) as node, node.peer() as peer:
         data = file_of()
-        head = f"POST /v1/import HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: {len(data)}\r\n\r\n"
+        head = (
+            "POST /v1/import HTTP/1.1\r\nHost: localhost\r\n"
+            f"Expect: 100-continue\r\nContent-Length: {len(data)}\r\n\r\n"
+        )
         await peer.send(head.encode())
         assert (await peer.answer()).status == 100
         await peer.send(data)

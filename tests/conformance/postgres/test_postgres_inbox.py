@@ -87,7 +87,8 @@ async def test_inbox_row_with_foreign_transaction_id_is_delivered_once(
         async with person.transaction():
             await person.execute(INSERT_MANY.format(database.schema), b"", 2)
             await person.execute(
-                f"UPDATE {database.schema}.inbox SET xid = CASE WHEN task LIKE '%t1%' THEN '3' ELSE '9000000000' END::xid8"
+                f"UPDATE {database.schema}.inbox SET xid = CASE WHEN "
+                "task LIKE '%t1%' THEN '3' ELSE '9000000000' END::xid8"
             )
         await until(lambda: ids_of(node) == ["t1", "t2"])
         await node.do(modify(deletes=[op.Target("t1", 0), op.Target("t2", 0)]))

@@ -22,7 +22,8 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 @click.option(
     "--stale",
     is_flag=True,
-    help="Export this node's replica without a quorum. It may lack new tasks and contain finished ones, and has no other shard.",
+    help="Export this node's replica without a quorum. "
+    "It may lack new tasks and contain finished ones, and has no other shard.",
 )
 @output_option
 @connection_options

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     "--step",
     type=click.IntRange(min=1),
     help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
-    " cancelled, or the first step that was compensated; required if that would repeat a step that has succeeded, or contradict the answer to an update]",
+    " cancelled, or the first step that was compensated; "
+    "required if that would repeat a step that has succeeded, or contradict the answer to an update]",
 )
 @click.option("--all", "everything", is_flag=True, help="All workflows that have failed in PATH.")
 @filter_options()

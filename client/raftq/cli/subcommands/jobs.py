@@ -60,7 +60,8 @@ if TYPE_CHECKING:
 @click.option(
     "--by-group",
     is_flag=True,
-    help="Show the groups with the most retrying or waiting jobs, their oldest wait, their plans, and what holds them back.",
+    help="Show the groups with the most retrying or waiting jobs, "
+    "their oldest wait, their plans, and what holds them back.",
 )
 @click.option(
     "--limit",
