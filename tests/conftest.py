@@ -91,7 +91,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture
 def low_value_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give in-process nodes a limit of 256 KiB for values and 4 MiB for requests, so that it is cheap to exceed them."""
+    """Give in-process nodes a limit of 256 KiB for values and 4 MiB for requests, so that exceeding them is cheap."""
     from raftq_cluster.service import service
 
     limits = service.Limits(max_value_bytes=2**18, max_body_bytes=2**22)  # type: ignore[attr-defined]

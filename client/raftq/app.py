@@ -213,7 +213,7 @@ class App(MigrationHints):
     def job(self, function: Callable[P, R], /) -> SyncFunction[P, R]: ...
     @overload
     def job(self, **options: Unpack[JobOptions]) -> _Decorator: ...
-    def job(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
+    def job(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - see overloads
         """Register a function as a job.
 
         Args:
@@ -292,7 +292,7 @@ class App(MigrationHints):
         per_group: bool = False,
         **options: Unpack[BatchJobOptions],
     ) -> BatchJobDecorator:
-        """Register a function that handles many jobs in one call. ``enqueue`` takes one item, and makes an ordinary job.
+        """Register a function that handles many jobs in one call. ``enqueue`` takes one item and makes an ordinary job.
 
         The function takes a list of items. It returns a list with the result or the exception of each, or None. If it
         raises, its jobs are retried in smaller batches, and only one that fails alone is dead-lettered.
@@ -333,8 +333,8 @@ class App(MigrationHints):
     def workflow(self, function: Callable[Concatenate[Flow, P], R], /) -> Workflow[P, R]: ...
     @overload
     def workflow(self, **options: Unpack[WorkflowOptions]) -> _WorkflowDecorator: ...
-    def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
-        """Register a function as a durable workflow. Its first parameter gets an ``AsyncFlow``, or a ``Flow`` in a ``def``.
+    def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - see overloads
+        """Register a durable workflow. Its first parameter gets an ``AsyncFlow``, or a ``Flow`` in a ``def``.
 
         Args:
             name: as for :meth:`job`; likewise ``expires``, ``history``, ``pool``, ``schedule`` and ``timezone``.

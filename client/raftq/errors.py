@@ -133,11 +133,11 @@ class JobFailed(RaftqError):  # noqa: N818 - public name
 
 
 class JobNotFound(RaftqError):  # noqa: N818 - public name
-    """The job or its result is not stored: it was never enqueued, its function has no ``keep``, or that time has passed."""
+    """The job or its result is not stored: it was never enqueued, its function has no ``keep``, or it has expired."""
 
     code = "job_not_found"
     ended_at: int | None = None
-    """From ``job.status()`` and ``app.find()``: when a worker ended the job, in log time, if the node remembers that."""
+    """From ``job.status()`` and ``app.find()``: when a worker ended the job, in log time, if the node remembers."""
 
 
 class SignalDropped(RaftqError):  # noqa: N818 - public name
@@ -147,7 +147,7 @@ class SignalDropped(RaftqError):  # noqa: N818 - public name
 
 
 class SignalConflict(RaftqError):  # noqa: N818 - public name
-    """An earlier signal with this name and id had another value. That one was received, or still can be; this one is not."""
+    """An earlier signal with this name and id had another value. That one was or can be received; this one is not."""
 
     code = "signal_conflict"
 
@@ -286,7 +286,7 @@ def error_of(problem: "ProblemDetails") -> RaftqError:
 
 
 def check_known(words: Iterable[str], known: object) -> None:
-    """Raise ``OutcomeUnknown`` if a reply describes an outcome with a word that the ``Literal`` type ``known`` lacks."""
+    """Raise ``OutcomeUnknown`` if a reply names an outcome with a word that the ``Literal`` type ``known`` lacks."""
     if unknown := set(words).difference(get_args(known)):
         raise OutcomeUnknown(
             f"the node reports {min(unknown)!r}, which this client does not know: upgrade raftq here"

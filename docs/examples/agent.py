@@ -121,7 +121,8 @@ PAGE = """<!doctype html>
   #problem { color: #b00 }
 </style>
 <h1>Support agent</h1>
-<form id="form"><input id="question" aria-label="Question" value="Where is my parcel?" required><button>Ask</button></form>
+<form id="form"><input id="question" aria-label="Question"
+  value="Where is my parcel?" required><button>Ask</button></form>
 <p id="draft"></p>
 <p id="phase" role="status"></p>
 <p id="choice" hidden><button id="approve">Approve</button> <button id="reject">Reject</button></p>

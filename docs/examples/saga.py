@@ -1,4 +1,7 @@
-"""An order that is reserved, charged, approved if it is large, and shipped. If any of that fails, the rest is undone."""
+"""An order that is reserved, charged, approved if it is large, and shipped.
+
+If any of that fails, the rest is undone.
+"""
 
 import sys
 from dataclasses import dataclass

@@ -101,7 +101,8 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
-                 _updates, _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
+                 _updates, _undos, _streams, _outputs, _forks, _rollbacks,
+                 _disks, _history, _backups, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
 

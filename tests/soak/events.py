@@ -188,7 +188,7 @@ class Forked(Event):
 
 
 class Updated(Event):
-    """The replies to the updates of one workflow, and to their retries, and its result: the replies that it knows of."""
+    """The replies to the updates of one workflow, and to their retries, and its result: the replies it knows of."""
 
     item: str
     replies: list[str]

@@ -170,13 +170,15 @@ TABLE: Final = {
     "after cancelled job": row(Pair.after_cancelled, "cancelled", reason_code="dependency_failed"),
     "after any end": row(lambda it: it.after_cancelled(afterNeeds="end"), "finished"),
     # Children of a Python workflow
-    "child": row(lambda it: it.child("return", LARGE, group="acme"), "finished", outcome={"result": LARGE}, group="acme"),
+    "child": row(lambda it: it.child("return", LARGE, group="acme"),
+        "finished", outcome={"result": LARGE}, group="acme"),
     "child without keep": row(lambda it: it.child("return", function="unkept"), "deleted", outcome={"result": 7}),
     "child retries": row(lambda it: it.child("retry"), "finished", outcome={"result": 7}),
     "child snoozes": row(lambda it: it.child("snooze"), "finished", outcome={"result": 7}),
     "child raises": row(lambda it: it.child("raise"), "failed", outcome={"result": "RuntimeError: no paper"}),
     "child rejects": row(lambda it: it.child("reject"), "failed", outcome={"result": "Reject: no paper"}),
-    "child times out": row(lambda it: it.child("overrun", function="hasty"), "failed", outcome={"result": "WorkTimeoutError: timed out after 0.02 s"}),
+    "child times out": row(lambda it: it.child("overrun", function="hasty"),
+        "failed", outcome={"result": "WorkTimeoutError: timed out after 0.02 s"}),
     "child's result is oversized": row(lambda it: it.child("huge"), "failed", outcome={"result": "TooLarge"}),
 }  # fmt: skip
 

@@ -58,7 +58,10 @@ def modules() -> list[Path]:
 
 
 class Facts(NamedTuple):
-    """What the rules ask of a module. Its syntax tree is not kept: the collector would look through all of them for ever."""
+    """What the rules ask of a module.
+
+    Its syntax tree is not kept: the collector would look through all of them for ever.
+    """
 
     says_what_it_is: bool
     functions: tuple[tuple[int, str, int], ...]  # line, name, lines without the docstring

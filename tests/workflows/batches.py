@@ -60,7 +60,10 @@ def _with_maps(node: Node) -> Node:
 
 
 def check_batches(seed: int) -> Counter[str]:
-    """Each child gets its own outcome, regardless of the other jobs in its calls. Each kind of fault hits one random write."""
+    """Each child gets its own outcome, regardless of the other jobs in its calls.
+
+    Each kind of fault hits one random write.
+    """
     program, random, counts = generate(seed), Random(seed), Counter[str]()
     program = program._replace(root=_with_maps(program.root))
     writes = 1

@@ -1,4 +1,4 @@
-"""Several random workflows under a concurrency limit, with replacements, deletions, a full store, and restores from a backup.
+"""Several random workflows under a concurrency limit, with replacements, deletions, a full store, and backup restores.
 
 The workers keep running throughout. :mod:`tests.workflows.ledger` checks the effects. Each seed has only some kinds of
 incidents, because many kinds together hide each other.
@@ -223,7 +223,10 @@ class DisturbedRun(Run):
         object.__setattr__(self.queue._node._service.limits, "max_stored_bytes", size_bytes)
 
     async def _restore(self, records: list[Any], known: _Known, effects: Any) -> None:
-        """Put the cluster back in time. The workers still have their claims, and the journals that they have replayed."""
+        """Put the cluster back in time.
+
+        The workers still have their claims, and the journals that they have replayed.
+        """
         node, machine = self.queue._node, restore(records)
         self._known = deepcopy(known)
         self.ledger.restore(effects)
@@ -278,7 +281,7 @@ class DisturbedRun(Run):
 
 
 def check_incidents(seed: int) -> Counter[str]:
-    """No incident repeats an effect, skips an undo, exceeds a limit, loses a replacement, or leaves anything in the store.
+    """No incident repeats an effect, skips an undo, exceeds a limit, loses a replacement, or leaves anything stored.
 
     The odd seeds also have a fault at a random write.
     """

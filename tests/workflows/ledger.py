@@ -88,7 +88,10 @@ class Ledger(World):
         self._must_repeat = (self._must_repeat | later) - earlier
 
     def note_requeue(self, steps: Sequence[TimelineStep]) -> None:
-        """Allow a new job for one that has not succeeded, although a worker without its lease may have done its work."""
+        """Allow a new job for one that has not succeeded.
+
+        A worker without its lease may have done the old job's work nevertheless.
+        """
         jobs = [step for step in steps if step.kind == "job"]
         done = self._labels_of([job for job in jobs if job.state == "done"])
         self._may_repeat |= self._labels_of(jobs) - done

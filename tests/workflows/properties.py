@@ -31,7 +31,10 @@ from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
 
 @lru_cache(1)
 def program_of(seed: int) -> Program:
-    """Return the program of a seed. Every third one is a saga that is cancelled while it runs, which is otherwise rare."""
+    """Return the program of a seed.
+
+    Every third one is a saga that is cancelled while it runs, which is otherwise rare.
+    """
     program = generate(seed)
     if seed % 3 != 1:
         return program
@@ -75,7 +78,10 @@ def check_releases(seed: int) -> Counter[str]:
 
 
 def check_rollbacks(seed: int) -> Counter[str]:
-    """After a bad deploy and its rollback, a corrected release ends every workflow. So does the fork that is advised."""
+    """After a bad deploy and its rollback, a corrected release ends every workflow.
+
+    So does the fork that is advised.
+    """
     incident = Incident(program_of(seed), seed)
     run = Run(incident.program, deploys=incident)
     _check_attempts_and_undos(incident.program, run)

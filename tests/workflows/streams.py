@@ -1,4 +1,4 @@
-"""Let the body, the steps and the jobs of a random program emit, and check what a reader keeps, under a fault at any write."""
+"""Let the body, steps and jobs of a random program emit, and check what a reader keeps, under a fault at any write."""
 
 import asyncio
 from collections import Counter, defaultdict

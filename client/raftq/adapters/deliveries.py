@@ -114,7 +114,10 @@ class Deliveries:
         )
 
     def retry(self, tag: str, err: str, max_attempts: int) -> None:
-        """Count a failed attempt and release the task with a backoff, or dead-letter it at ``max_attempts`` (1 or more)."""
+        """Count a failed attempt and release the task with a backoff.
+
+        At ``max_attempts`` (1 or more), dead-letter it instead.
+        """
 
         def change(task: Task) -> Change:
             attempt = next_attempt(task)

@@ -138,7 +138,10 @@ async def _call_tool(
 
 
 def _prompt_of(context: RunContext[Any]) -> str:
-    """Return what identifies a request in the journal. With the instructions, each edit would stop waiting workflows."""
+    """Return what identifies a request in the journal.
+
+    The instructions are left out, because each edit of them would stop waiting workflows.
+    """
     parts = (part for message in reversed(context.messages) for part in reversed(message.parts))
     prompts = (part.content for part in parts if isinstance(part, messages.UserPromptPart))
     prompt = context.prompt or next(prompts, "")

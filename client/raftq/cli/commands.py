@@ -162,7 +162,10 @@ class Subcommand(click.Command):
 
 
 class BranchingSubcommand(Subcommand):
-    """A subcommand that also has subcommands, such as ``import FILE`` and ``import celery``. The first argument says which."""
+    """A subcommand that also has subcommands, such as ``import FILE`` and ``import celery``.
+
+    The first argument says which.
+    """
 
     def __init__(
         self,

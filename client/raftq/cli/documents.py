@@ -27,7 +27,8 @@ _JOB_COUNT_FIELDS: Final = (
 # In any document, a field with one of these names is taken as ms since the epoch, and printed as RFC 3339.
 _TIME_FIELDS: Final = frozenset(
     {
-        "since", "last_seen_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
+        "since", "last_seen_at", "ended_at", "claimed_at", "at", "created",
+        "modified", "oldest_ready_at", "start", "end",
         "due", "undeclared_since", "scheduled_at", "first", "last", "next_claim_at", "snoozed_until",
     }
 )  # fmt: skip
@@ -50,7 +51,10 @@ def _with_times(item: Any) -> Any:
 
 
 def task_document(task: "Task", *, with_value: bool = True) -> Document:
-    """Describe a task. As in the API, optional fields are omitted if empty, and bytes are base64 under ``value_b64``."""
+    """Describe a task.
+
+    As in the API, optional fields are omitted if empty, and bytes are base64 under ``value_b64``.
+    """
     optional = _optional_task_fields()
     document = doc_document(task, with_value=with_value and not task.value_size)
     if with_value:

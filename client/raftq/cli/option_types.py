@@ -55,7 +55,7 @@ class Moment(NumberType):
 
 
 class PastMoment(AnyType):
-    """An option with how long ago something was, such as ``2d``, or with a time. Its value is that text, or a datetime."""
+    """An option with an age, such as ``2d``, or with a time. Its value is that text, or a datetime."""
 
     name = "time"
 

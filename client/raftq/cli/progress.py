@@ -30,7 +30,7 @@ class Progress:
 
     @contextmanager
     def deferring_interrupt(self) -> Iterator[None]:
-        """Defer the first Ctrl-C to the next :meth:`update`, so that the command learns what its last request has done."""
+        """Defer the first Ctrl-C to the next :meth:`update`, so that the command learns its last request's result."""
         previous = signal.getsignal(signal.SIGINT)
         if threading.current_thread() is not threading.main_thread() or not callable(previous):
             yield

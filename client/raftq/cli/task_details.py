@@ -20,7 +20,10 @@ _LINE_CHARS: Final = 100  # longer values are spread over several lines
 
 
 def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
-    """Yield the label and text of each field. ``reason`` says why the task is not running; ``now_ms`` is the log time."""
+    """Yield the label and text of each field.
+
+    ``reason`` says why the task is not running; ``now_ms`` is the log time.
+    """
     header = task.job_header
     yield "id", f"{task.id}, version {task.version}"
     yield "queue", work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue

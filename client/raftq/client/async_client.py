@@ -537,7 +537,7 @@ class AsyncClient:
         await self._calls.change("configure", request, ConfigureReply, idempotency_key)
 
     async def groups(self, queue: str, *, limit: int = 20, group: str | None = None) -> list[Group]:
-        """Return the groups of a queue with their plans and what holds each back, those with the most retrying tasks first.
+        """Return a queue's groups with their plans and what holds each back, those with the most retrying tasks first.
 
         Ties are sorted by ready tasks, and half of ``limit`` is reserved for the groups that have the most of those.
         With ``group``, return only that one, or nothing if it has no ready, running or retrying task, pause or plan.
@@ -548,7 +548,7 @@ class AsyncClient:
     async def configure_group(
         self, path: str, group: str, *, idempotency_key: str = "", **limits: Unpack[PlanChanges]
     ) -> None:
-        """Change the plan of a group in a queue: its own ``max_running`` (1 or more) and ``rate`` (such as ``"100/s"``).
+        """Change a group's plan in a queue: its own ``max_running`` (1 or more) and ``rate`` (such as ``"100/s"``).
 
         For this group, they replace the queue's ``max_running_per_group`` and ``rate_per_group``,
         also for waiting tasks. A limit that you leave out stays as it is, and ``None`` removes it.
@@ -582,7 +582,10 @@ class AsyncClient:
         await self._calls.change("pause_group", request, ConfigureReply, idempotency_key)
 
     async def resume_group(self, path: str, group: str, *, idempotency_key: str = "") -> None:
-        """End a group's pauses and snoozes at and below ``path``. To end the snooze of a whole queue, call ``configure(queue, paused=None)``."""
+        """End a group's pauses and snoozes at and below ``path``.
+
+        To end the snooze of a whole queue, call ``configure(queue, paused=None)``.
+        """
         request = ResumeGroupRequest(path=path, group=group, claimant=self.claimant)
         await self._calls.change("resume_group", request, ConfigureReply, idempotency_key)
 
@@ -951,7 +954,7 @@ class AsyncClient:
     async def schedules(
         self, path: str | UnsetType = UNSET, *, group: str | None = None, key: str | None = None
     ) -> list[ScheduleInfo]:
-        """List all schedules of the function ``path`` and of those below it, or only those with a ``group`` or ``key``."""
+        """List all schedules of the function ``path`` and those below it, or only those with a ``group`` or ``key``."""
         request = schedule_api.SchedulesRequest(path=path, group=_group_filter(group), limit=1_000)
         request.key = UNSET if key is None else key
         found = []
@@ -1056,7 +1059,7 @@ class AsyncClient:
         group: str | None = None,
         retried: bool = False,
     ) -> list[Failure]:
-        """Count the failed tasks at and below ``path`` by their error; with ``retried``, those that wait for a retry."""
+        """Count the failed tasks at and below ``path`` by error; with ``retried``, those that wait for a retry."""
         request = FailuresRequest(
             path=path, limit=limit, group=_group_filter(group), retried=retried
         )
@@ -1310,7 +1313,7 @@ class AsyncClient:
         exact: str | Iterable[str] | UnsetType = UNSET,
         limit: int = 1_000,
     ) -> list[job_api.JobCounts]:
-        """Count jobs by function and state: at and below ``path``, and of the functions in ``exact``; by default, all."""
+        """Count jobs by function and state: at and below ``path``, and of the functions in ``exact`` (default: all)."""
         request = job_api.JobCountsRequest(path=path, exact=_selector_list(exact), limit=limit)
         return (await self._calls.reply("job_counts", request, job_api.JobCountsReply)).functions
 
@@ -1440,7 +1443,7 @@ class AsyncClient:
         """Return some tasks of a queue, in no particular order, without claiming them."""
         return await self.tasks(queue, limit=limit)
 
-    async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
+    async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - own clock
         """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
         await enter_loop()  # the sleeps below need an event loop
         deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
@@ -1497,7 +1500,10 @@ async def send_action(
 
 
 async def send_bulk(client: AsyncClient, request: job_api.BulkRequest) -> job_api.BulkReply:
-    """Send the request for one page of a deletion or a move. Give it a ``before``, because a retry would get a later one."""
+    """Send the request for one page of a deletion or a move.
+
+    Give it a ``before``, because a retry would get a later one.
+    """
     verb = "move_tasks" if isinstance(request, job_api.MoveTasksRequest) else "delete_tasks"
     request = replace(request, claimant=client.claimant)
     return await calls_of(client).reply(verb, request, job_api.BulkReply)

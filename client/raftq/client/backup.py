@@ -161,7 +161,10 @@ async def abandon_import(addresses: Sequence[Address], credentials: Credentials)
 async def _choose_node(
     addresses: Sequence[Address], credentials: Credentials, probe: str = "/readyz"
 ) -> Address:
-    """Return the first address that passes the probe, or else one that can say why not. A transfer cannot be retried."""
+    """Return the first address that passes the probe, or else one that can say why not.
+
+    A transfer cannot be retried.
+    """
     fallback = addresses[-1]
     for address in addresses if len(addresses) > 1 else ():
         channel = HttpChannel(address, credentials)

@@ -1,4 +1,4 @@
-"""The synchronous client. Each method wraps the method of the same name in :class:`~raftq.client.async_client.AsyncClient`.
+"""The synchronous client. Each method wraps its namesake in :class:`~raftq.client.async_client.AsyncClient`.
 
 A call starts in the caller's thread. If it has to wait, for example before a retry, it awaits
 ``event_loop.enter_loop``. That yields once, and the call continues in the event loop of a

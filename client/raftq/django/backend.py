@@ -340,7 +340,10 @@ class RaftqBackend(BaseTaskBackend):
             close_old_connections()
 
     async def _arun_with_own_connections(self, job_args: _Arguments) -> Any:
-        """Give a task its own thread for ORM calls, as Django does for an ASGI request. Connections belong to a thread."""
+        """Give a task its own thread for ORM calls, as Django does for an ASGI request.
+
+        Connections belong to a thread.
+        """
         async with ThreadSensitiveContext():
             try:
                 return await self._arun(job_args)

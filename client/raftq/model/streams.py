@@ -16,7 +16,7 @@ class StreamEvent:
     """An event from ``Job.stream``."""
 
     type: Open[wire.EventType]
-    """``"chunk"``; ``"retry"`` or ``"discard"``: the earlier chunks with the same ``step`` are void; ``"truncated"``: you
+    """``"chunk"``; ``"retry"`` or ``"discard"``: earlier chunks with the same ``step`` are void; ``"truncated"``: you
     have missed events that are no longer kept; or ``"end"``, which is the last."""
     cursor: int
     """Pass it as ``after`` to resume behind this event, in any process and on any node."""

@@ -409,7 +409,7 @@ class IndexedReply(Struct, kw_only=True):
 
 
 class Modified(IndexedReply, kw_only=True):
-    """The inserted and changed tasks and docs in the order of the request, the doc sets whose leases changed, and the posts."""
+    """The inserted and changed tasks and docs in request order, the doc sets whose leases changed, and the posts."""
 
     inserted: list[Task]
     changed: list[Task]
@@ -461,7 +461,7 @@ class ClaimedTasks(TaskList, kw_only=True):
 
 
 def with_value(task: Task, source: documents.Insert | documents.Change | Task) -> Task:
-    """Return ``task`` with the value, headers and result of ``source``, if it has them, because replies leave them out."""
+    """Return ``task`` with the value, headers and result of ``source``, if it has them. Replies leave them out."""
     if task.duplicate:  # ``source`` was not inserted
         return task
     if not isinstance(source, documents.Change) and source.headers:
@@ -524,6 +524,9 @@ def next_attempt(task: Task) -> int:
 
 
 def has_lease(task: Task, now_ms: int) -> bool:
-    """Return whether a client holds a task at a log time. Unlike ``Task.state``, this also holds for a cancelled one."""
+    """Return whether a client holds a task at a log time.
+
+    Unlike ``Task.state``, this also holds for a cancelled one.
+    """
     # At version 0, the claimant has only inserted it, over EntroQ's protocol.
     return bool(task.claimant and task.version) and task.at > now_ms and not task.after

@@ -267,10 +267,8 @@ class Slot:
                 consequence = ""
             else:
                 consequence = f", and another process starts in {pause_s:.1f} s"
-            if code > 0 and not worker.has_started:
-                event = f"did not start ({cause})"
-            else:
-                event = f"has died ({cause})"
+            failed_to_start = code > 0 and not worker.has_started
+            event = f"did not start ({cause})" if failed_to_start else f"has died ({cause})"
             _log.error("process %d %s%s", worker.process.pid, event, consequence)
 
 

@@ -19,7 +19,7 @@ class Backoff:
 
     def delay_s(self, rounds: int) -> float:
         """Return the delay in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
-        return self.longest_s(rounds) * (1 - self.jitter + self.jitter * random.random())  # noqa: S311 - jitter, not security
+        return self.longest_s(rounds) * (1 - self.jitter + self.jitter * random.random())  # noqa: S311 - only jitter
 
     def longest_s(self, rounds: int) -> float:
         """Return the delay without its jitter."""

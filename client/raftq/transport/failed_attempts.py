@@ -82,7 +82,10 @@ class FailedAttempts:
         )
 
     def limit_deadline(self, deadline: float, sent_at: float) -> float:
-        """Return the call's deadline after a failed attempt that began at ``sent_at``, so that no retry outlasts its key."""
+        """Return the call's deadline after a failed attempt that began at ``sent_at``.
+
+        The deadline ensures that no retry outlasts its idempotency key.
+        """
         key_may_expire = self.key and self._maybe_applied
         return min(deadline, sent_at + _MAX_RETRY_S) if key_may_expire else deadline
 

@@ -164,7 +164,7 @@ class Failover:
                 self._channels[other].disconnect_if_idle()  # a node's connections are limited
 
     def _rest_of_wait(self, document: Document, until: float) -> tuple[bytes, float]:
-        """Return the body and the timeout for the retry of a long poll, which ends when the first attempt would have."""
+        """Return the body and timeout for the retry of a long poll, which ends when the first attempt would have."""
         wait_ms = max(1, round((until - monotonic()) * 1_000))  # 0 would be another kind of request
         body = encode(replace(document, wait_ms=wait_ms))
         return body, self._try_s(body) + wait_ms / 1_000
@@ -211,7 +211,10 @@ class Failover:
         return upload_timeout_s(len(body)) if len(body) > LARGE_BYTES else self._timeouts.try_s
 
     async def _check_size(self, body: bytes, timeout_s: float) -> None:
-        """Raise TooLarge if a node says that it would refuse a body. It may close the connection instead of reading it."""
+        """Raise TooLarge if a node says that it would refuse a body.
+
+        It may close the connection instead of reading it.
+        """
         try:
             node = (
                 await self.call("cluster", ClusterRequest(), ClusterReply, timeout_s=timeout_s)

@@ -399,7 +399,10 @@ class _Connection(asyncio.BufferedProtocol):
         self._upload = UploadProgress(self._transport)
 
     def get_buffer(self, _sizehint: int) -> memoryview:
-        """Reuse one buffer. By default, asyncio allocates 256 KiB for each read and shrinks it, which fragments the heap."""
+        """Reuse one buffer.
+
+        By default, asyncio allocates 256 KiB for each read and shrinks it, which fragments the heap.
+        """
         return self._receive_buffer
 
     def buffer_updated(self, nbytes: int) -> None:

@@ -142,7 +142,7 @@ class JobCounts(Reply, kw_only=True):
 
 
 class JobCountsReply(TopLevelReply, kw_only=True):
-    """The functions that have jobs, by name. With ``sort=tasks``, ``total`` counts all queues, whatever the ``limit``."""
+    """The functions with jobs, by name. With ``sort=tasks``, ``total`` counts all queues, whatever the ``limit``."""
 
     functions: list[JobCounts]
     total: QueuesTotal | UnsetType = UNSET

@@ -72,7 +72,10 @@ def role_of(queue: str) -> Role:
 
 
 def is_for_schedules(queue: str) -> bool:
-    """Return whether only nodes may write a queue: it has schedules, or a requeue could take its tasks to such a queue."""
+    """Return whether only nodes may write a queue.
+
+    That is so if it has schedules, or if a requeue could take its tasks to such a queue.
+    """
     return SCHEDULES_SUFFIX in queue
 
 

@@ -16,7 +16,7 @@ _VALUE_HINTS: Final = (Any, list[Any], dict[str, Any])
 
 
 def with_raw_values(type_: type[T]) -> type[T]:
-    """Return a subclass of a struct in which each ``Any``, ``list[Any]`` and ``dict[str, Any]`` is ``Raw``, at any depth.
+    """Return a struct's subclass in which each ``Any``, ``list[Any]`` and ``dict[str, Any]`` is ``Raw``, at any depth.
 
     So such a field accepts any JSON. A missing one keeps its default. A type without such fields is returned as it is.
     """
@@ -43,7 +43,9 @@ def _raw_struct(base: type[Struct]) -> type[Struct]:
         (
             it.name,
             raw,
-            field(name=it.encode_name, default=it.default, default_factory=it.default_factory),  # type: ignore[call-overload]
+            field(  # type: ignore[call-overload]
+                name=it.encode_name, default=it.default, default_factory=it.default_factory
+            ),
         )
         for it in structs.fields(base)
         if (raw := _raw_hint(it.type)) != it.type

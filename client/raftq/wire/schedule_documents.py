@@ -163,7 +163,7 @@ class ResumeScheduleRequest(ScheduleRequest, kw_only=True):
 
 
 class ScheduleReply(TopLevelReply, kw_only=True):
-    """``due`` is the time of the next run. It is null if the schedule is paused, or was deleted because it has ended."""
+    """``due`` is the time of the next run. It is null if the schedule is paused, or was deleted because it ended."""
 
     due: int | None
     paused: bool

@@ -1,4 +1,7 @@
-"""When a scheduled job runs: cron expressions and intervals, in a time zone. Clients check them, and nodes apply them."""
+"""When a scheduled job runs: cron expressions and intervals, in a time zone.
+
+Clients check them, and nodes apply them.
+"""
 
 import hashlib
 import math

@@ -59,7 +59,7 @@ def check_name(name: str) -> None:
 
 
 def parse_permissions(texts: Iterable[str]) -> dict[str, frozenset[str]]:
-    """Parse ``PERMISSION[,PERMISSION...]:PATTERN`` texts into a dict from pattern to permissions, merging repeated patterns.
+    """Parse ``PERMISSION[,PERMISSION...]:PATTERN`` texts into a dict from pattern to permissions, merging duplicates.
 
     Raises:
         ValueError: a permission or a pattern is invalid, or there are too many patterns.

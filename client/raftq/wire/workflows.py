@@ -151,7 +151,9 @@ class DeliveryReply(TopLevelReply, kw_only=True):
 
 
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
-    """Run a workflow again that has ended, has failed or does not match its code: the one with ``id``, or with ``workflow`` and ``key``.
+    """Run a workflow again that has ended, has failed or does not match its code.
+
+    Select it by ``id``, or by ``workflow`` and ``key``.
 
     The new workflow takes over the key and the pending compensations. It reuses the steps before
     ``step``, and runs the others with new idempotency keys. The default is the workflow's ``fork_step``,

@@ -152,8 +152,9 @@ def _record_type(kind: int) -> Any:
 
 
 _RECORDS: Final = {kind: _record_type(kind) for kind in snapshot.RECORDS}
-_SNAPSHOT_CHUNK: Final = list[Union[tuple(_RECORDS.values())]]  # type: ignore[misc] # noqa: UP007 - computed at run time
-_EXPORT_CHUNK: Final = list[Union[tuple([_RECORDS[number] for number in EXPORTED])]]  # type: ignore[misc] # noqa: UP007 - computed at run time
+_SNAPSHOT_CHUNK: Final = list[Union[tuple(_RECORDS.values())]]  # type: ignore[misc] # noqa: UP007 - dynamic
+_EXPORTED_RECORDS: Final = tuple([_RECORDS[number] for number in EXPORTED])
+_EXPORT_CHUNK: Final = list[Union[tuple(_EXPORTED_RECORDS)]]  # type: ignore[misc] # noqa: UP007 - dynamic
 # Without ``builtin_types``, msgspec would accept a string for a bytes field and decode it as Base64.
 _convert: Final = partial(msgspec.convert, builtin_types=(bytes,))
 

@@ -132,7 +132,10 @@ async def _postgres_tables(settings: Settings) -> tuple[Database, str]:
 def carry_over(
     survivor: Survivor, events: ReplayedHistory, old_dir: Path, new_dir: Path, cluster_id: str
 ) -> None:
-    """Copy the history into the directory of a new cluster, which continues the survivor's log. A failure is printed."""
+    """Copy the history into the directory of a new cluster, which continues the survivor's log.
+
+    A failure is printed.
+    """
     old, new = old_dir / FILE_NAME, new_dir / FILE_NAME
     try:
         new.parent.mkdir(mode=0o700)

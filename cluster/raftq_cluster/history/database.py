@@ -26,7 +26,10 @@ class Database(Protocol):
         ...
 
     async def write(self, generator: SqlGenerator[T]) -> T:
-        """Run a generator in a transaction. No other write runs at the same time, on any node that shares the tables."""
+        """Run a generator in a transaction.
+
+        No other write runs at the same time, on any node that shares the tables.
+        """
         ...
 
     async def compact(self) -> None:

@@ -53,7 +53,7 @@ class Purging:
         self._seen_s = {id_: self._seen_s.get(id_, now_s) for id_ in ids}
 
     async def purge_if_due(self) -> None:
-        """Purge the files if a deletion has removed records since the last time, or has expired with its search text."""
+        """Purge the files if a deletion removed records since the last time, or has expired with its search text."""
         if self._monotonic() < self._not_before_s:
             return
         done = await self._database.read(store.completed_deletions())

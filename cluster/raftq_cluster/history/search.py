@@ -121,7 +121,7 @@ def _task_may_have_text(text: str) -> Condition:
     """Like :func:`_may_have_text`, for any row of a record's task. :func:`_task_has_text` decides."""
     sql, parameters = _may_have_text(text)
     same_task = "other.id = history.id AND other.created + 0 = history.created"
-    in_other = f"EXISTS (SELECT 1 FROM raftq.history AS other WHERE {same_task} AND {sql})"  # noqa: S608 - no client's text
+    in_other = f"EXISTS (SELECT 1 FROM raftq.history AS other WHERE {same_task} AND {sql})"  # noqa: S608 - no user text
     # Most jobs succeed at their first attempt, and need no lookup.
     return f"({sql} OR ((claims > 1 OR outcome + 0 > 0) AND {in_other}))", [*parameters] * 2
 
@@ -192,9 +192,9 @@ def batch(
     totals = f"ended, position, count(*) OVER w AS number, sum({ROW_CHARS}) OVER w AS chars"
     rows, parameters = select(totals, conditions, f"WINDOW w AS ({order} ROWS UNBOUNDED PRECEDING)")
     sql = (
-        f"SELECT number, ended, position FROM ({rows}) AS totals "
+        f"SELECT number, ended, position FROM ({rows}) AS totals "  # noqa: S608
         "WHERE number >= ? OR chars >= ? LIMIT 1"
-    )  # noqa: S608
+    )
     for number, ended, position in (
         yield sql, [*parameters, max_rows, max_chars or MAX_PAGE_CHARS]
     ):

@@ -138,7 +138,7 @@ def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> SqlG
     """Insert many rows with each statement, because SQLite's thread waits for the GIL after each one."""
     for chunk in _chunks(rows):
         values = ", ".join([f"({', '.join('?' * len(chunk[0]))})"] * len(chunk))
-        yield f"INSERT INTO {table} VALUES {values} {suffix}", list(chain.from_iterable(chunk))  # noqa: S608 - constants
+        yield f"INSERT INTO {table} VALUES {values} {suffix}", list(chain.from_iterable(chunk))  # noqa: S608 - constant
 
 
 def _chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
@@ -207,7 +207,7 @@ def discard(after: int, through: int) -> SqlGenerator[bool]:
         yield f"DELETE {where}", [after, through]
         key = "queue = ? AND hour = ? AND outcome = ? AND ran_ms = ?"
         for *values, tasks, _ in _statistics_of(rows):
-            yield f"DELETE FROM raftq.history_stats WHERE tasks <= ? AND {key}", [tasks, *values]  # noqa: S608 - constant
+            yield f"DELETE FROM raftq.history_stats WHERE tasks <= ? AND {key}", [tasks, *values]  # noqa: S608 - fixed
             yield f"UPDATE raftq.history_stats SET tasks = tasks - ? WHERE {key}", [tasks, *values]  # noqa: S608
     return full is None
 
@@ -306,7 +306,7 @@ def delete_expired_rows(now_ms: int) -> SqlGenerator[bool]:
 def delete_expired_rest(
     now_ms: int, retention_ms: int, in_force: Collection[str]
 ) -> SqlGenerator[None]:
-    """Delete expired statistics, expired deletions unless they are ``in_force``, and gaps older than ``retention_ms``."""
+    """Delete expired statistics, expired deletions unless ``in_force``, and gaps older than ``retention_ms``."""
     yield "DELETE FROM raftq.history_stats WHERE expires <= ?", [now_ms]
     for (id_,) in (yield "SELECT id FROM raftq.history_deletions WHERE expires <= ?", [now_ms]):
         if id_ not in in_force:

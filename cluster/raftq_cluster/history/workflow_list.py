@@ -1,4 +1,7 @@
-"""The SQL generator that lists the records of workflows in the order of their creation. See ``database`` and ``search``."""
+"""The SQL generator that lists the records of workflows in the order of their creation.
+
+See ``database`` and ``search``.
+"""
 
 import time
 from collections.abc import Sequence
@@ -72,7 +75,7 @@ def _filters(request: WorkflowsRequest, patterns: Sequence[str] | None) -> list[
 
 
 def _by_key(prefix: str) -> SqlGenerator[list[Condition]]:
-    """Return conditions that the index of keys serves, if so few keys have the prefix that one statement can sort them."""
+    """Return conditions for the index of keys, if so few keys have the prefix that one statement can sort them."""
     highest = prefix + "\U0010ffff" * (MAX_TASK_KEY_BYTES // 4)
     in_range: Condition = ("key BETWEEN ? AND ? AND key <> ''", [prefix, highest])
     rest = f"LIMIT 1 OFFSET {search.MAX_EXAMINED_ROWS}"

@@ -82,7 +82,10 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
 
 
 async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
-    """Change settings in all these shards. Report one failure, but never ``unavailable`` if a shard may have succeeded."""
+    """Change settings in all these shards.
+
+    Report one failure, but never ``unavailable`` if a shard may have succeeded.
+    """
     responses = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
     index, outcome = _preferred(responses, is_unknown, lambda it: not isinstance(it, Done))
     is_partly_applied = any(isinstance(it, Done) for _, it in responses)

@@ -175,7 +175,10 @@ def _can_miss_moved_data(rule: Forward, document: Any) -> bool:
 
 
 async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:
-    """Return the result of a shard that has the task or failure. If none has, return an empty list of events, or raise."""
+    """Return the result of a shard that has the task or failure.
+
+    If none has, return an empty list of events, or raise.
+    """
     responses = await gather_responses(
         requests, is_partial=False, is_enough=lambda results: any(map(_is_found, results))
     )

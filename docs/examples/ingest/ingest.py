@@ -27,7 +27,7 @@ class Document:
 
 
 def model(texts: list[str]) -> list[list[float]]:
-    """Stands in for an embedding model: a call takes equally long for any number of texts, and one bad text fails it."""
+    """Simulates an embedding model: a call takes equally long for any number of texts, and one bad text fails it."""
     time.sleep(0.02)
     if any("\0" in text for text in texts):
         raise ValueError("cannot tokenize binary data")

@@ -61,7 +61,7 @@ def shop(node: NodeProcess) -> Iterator[ModuleType]:
 
 @pytest.fixture(autouse=True)
 def _empty_queue(client: raftq.Client) -> None:
-    """A worker acknowledges a task after it has stored the result, so the task of the test before can still be there."""
+    """A worker acknowledges a task after it has stored the result, so the previous test's task can still be there."""
     until(lambda: not client.tasks("/celery/celery"), "the earlier tasks are deleted")
 
 
@@ -294,7 +294,10 @@ def test_celery_warm_shutdown_finishes_task_and_starts_no_other(
 def test_celery_worker_survives_malformed_messages(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
-    """Each field of a real message gets values of wrong types. What Celery cannot run is in the dead-letter queue then."""
+    """Each field of a real message gets values of wrong types.
+
+    What Celery cannot run is in the dead-letter queue then.
+    """
     shop.add.apply_async((1, 2), queue="model")
     (model,) = client.claim("/celery/model")
     client.delete(model)

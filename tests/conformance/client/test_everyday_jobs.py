@@ -1,4 +1,4 @@
-"""The programs of ``tests/support/apps/hotel_jobs.py`` do what they say: over the double of a cluster, and over a node."""
+"""The programs of ``tests/support/apps/hotel_jobs.py`` do what they say: on a fake cluster, and on a node."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -99,7 +99,8 @@ class ScriptedService:
 
 async def claimed_by(service: ScriptedService) -> Any:
     message = protojson.CLAIM.read({"queues": ["/q"], "claimantId": "me"})
-    return await handlers.claim(handlers.Call(retries.RetryingCaller(), service, 2, None), message)  # type: ignore[arg-type]
+    call = handlers.Call(retries.RetryingCaller(), service, 2, None)  # type: ignore[arg-type]
+    return await handlers.claim(call, message)
 
 
 async def test_claim_wait_survives_leader_change_and_keeps_key_when_in_doubt(

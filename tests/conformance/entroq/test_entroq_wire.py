@@ -219,7 +219,8 @@ async def test_truncated_body_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("method", "item", "items"),
     [("Modify", '{"inserts":[%s]}', "{}"), ("TryClaim", '{"queues":[%s]}', '""'),
-     ("Queues", '{"matchPrefix":[%s]}', '"a"'), ("Tasks", '{"taskId":[%s]}', '"a"'), ("Docs", '{"query":{"ids":[%s]}}', '"a"')],
+     ("Queues", '{"matchPrefix":[%s]}', '"a"'), ("Tasks", '{"taskId":[%s]}', '"a"'),
+     ("Docs", '{"query":{"ids":[%s]}}', '"a"')],
 )  # fmt: skip
 async def test_oversized_list_is_rejected_before_parsing(
     method: str, item: str, items: str

@@ -51,7 +51,8 @@ globalThis.sessionStorage = { getItem: () => null }
 const actions = await import(module)
 const told = []
 for (const [action, id] of JSON.parse(cells)) {
-  told.push(action === 'rerun' ? await actions.rerun(id).catch(String) : actions.describe((await actions[action]([id]))[0]))
+  told.push(action === 'rerun' ? await actions.rerun(id).catch(String)
+    : actions.describe((await actions[action]([id]))[0]))
 }
 console.log(JSON.stringify(told))
 """

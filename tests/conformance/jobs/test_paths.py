@@ -1,4 +1,7 @@
-"""``path`` selects the same queues in each verb: in each spelling, beside a longer name, with a token, and through a shard."""
+"""``path`` selects the same queues in each verb.
+
+This holds in each spelling, beside a longer name, with a token, and through a shard.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NamedTuple

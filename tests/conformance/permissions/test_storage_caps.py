@@ -25,7 +25,8 @@ LIMITS: Final = Limits(max_stored_bytes=300_000)
 FLOW: Final = "/blog/flow"
 # These verbs add no data to a prefix. Settings and idempotency keys have shares of their own; see test_storage_quotas.
 STORES_NOTHING: Final = {
-    "claim", "renew", "forget", "configure", "configure_group", "pause_group", "resume_group", "add_member", "remove_member", "ban_member",
+    "claim", "renew", "forget", "configure", "configure_group", "pause_group",
+    "resume_group", "add_member", "remove_member", "ban_member",
     "promote_member", "replace_member", "transfer", "upgrade_cluster", "verify", "move_prefix",
     "fork_workflow", "cancel", "requeue", "delete_tasks", "move_tasks", "delete_schedule",  # they only call ``modify``
     "pause_schedule", "resume_schedule",  # they only set a flag
@@ -61,14 +62,18 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "output": ("modify", lambda n: by_holder(emits=[{"id": f"flow-{n}", "claims": 1, "offset": 0, "chunks": [LARGE]}])),
     "posts": ("modify", lambda n: {"posts": [{"id": f"flow-{n}", "name": "go", "value": LARGE}]}),
     "results": ("modify", lambda n: {"deletes": [{"id": f"child-{n}", "version": 0, "result": {"value": LARGE}}]}),
-    "with a claim": ("modify_and_claim", lambda _: {"modify": inserting(value=LARGE), "claim": {"queues": ["/blog/b"]}}),
+    "with a claim": ("modify_and_claim",
+        lambda _: {"modify": inserting(value=LARGE), "claim": {"queues": ["/blog/b"]}}),
     "workflows": ("start_workflow", lambda _: {"workflow": FLOW, "arguments": {"a": LARGE}}),
     "signals": ("signal_workflow", lambda n: {"id": f"flow-{n}", "name": "go", "value": LARGE}),
-    "signals with start": ("signal_workflow", lambda n: {"workflow": FLOW, "key": str(n), "name": "go", "value": LARGE, "start": {}}),
+    "signals with start": ("signal_workflow",
+        lambda n: {"workflow": FLOW, "key": str(n), "name": "go", "value": LARGE, "start": {}}),
     "reruns": ("rerun", lambda _: {"id": "kept"}),
-    "schedules": ("set_schedule", lambda n: {"queue": "/blog/a", "key": str(n), "schedule": "1h", "arguments": {"a": LARGE[:15_000]}}),
+    "schedules": ("set_schedule",
+        lambda n: {"queue": "/blog/a", "key": str(n), "schedule": "1h", "arguments": {"a": LARGE[:15_000]}}),
     "triggers": ("trigger_schedule", lambda _: {"queue": "/blog/a", "key": "0"}),
-    "locks": ("claim_docs", lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
+    "locks": ("claim_docs",
+        lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
     "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 1_024, "text": "\x01" * 1_024}),
 }  # fmt: skip
 # Only where a request takes time to commit are several in flight.

@@ -182,7 +182,7 @@ async def test_silent_connection_is_replaced(database: Database, proxy: CuttingP
 async def test_claim_failed_for_silent_database_gets_no_second_response(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a connection would count one request less than it has, and a waiting claim would give its place back twice."""
+    """Otherwise a connection would count one request too few, and a waiting claim would give its place back twice."""
     async with node_over(database) as subject, connection_to(database) as person:
         await subject.do(op.Tick())  # so that the claim does not join the first entry of the node
         told: list[Any] = []

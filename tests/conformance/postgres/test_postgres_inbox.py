@@ -191,7 +191,8 @@ async def test_take_keeps_only_the_newest_rejected_tasks_of_each_role(
     name = database.schema
     await person.execute(
         f"""INSERT INTO {name}.rejected (key, reason, role, task, value)
-        SELECT int8send(n), '', CASE n WHEN 0 THEN 'other' ELSE current_user END, '', repeat('x', least(n, 1)::int * $2)::bytea
+        SELECT int8send(n), '', CASE n WHEN 0 THEN 'other' ELSE current_user END, '',
+               repeat('x', least(n, 1)::int * $2)::bytea
         FROM generate_series(0, $1) n""",
         rows - 1,
         value_bytes,

@@ -57,7 +57,8 @@ def batch(action, *ids, queue=QUEUE, **fields):
 
 ATTRIBUTE_RANGES = {
     "DelaySeconds": (0, 900), "KmsDataKeyReusePeriodSeconds": (60, 86_400), "MaximumMessageSize": (1_024, 2**20),
-    "MessageRetentionPeriod": (60, 1_209_600), "ReceiveMessageWaitTimeSeconds": (0, 20), "VisibilityTimeout": (0, 43_200),
+    "MessageRetentionPeriod": (60, 1_209_600), "ReceiveMessageWaitTimeSeconds": (0, 20),
+    "VisibilityTimeout": (0, 43_200),
 }  # fmt: skip
 PARAMETER_RANGES = {
     ("ListDeadLetterSourceQueues", "MaxResults"): (1, 1_000), ("ListMessageMoveTasks", "MaxResults"): (1, 10),
@@ -92,7 +93,8 @@ CASES = [
     Case("2024-05", *setting(FifoQueue="false"), NAME),
     Case("2024-05", *setting(FIFO, FifoQueue="false"), VALUE),
     Case("2024-04", *setting(KmsMasterKeyId="k", SqsManagedSseEnabled="true"), NAME),
-    Case("2024-08", *setting({"QueueUrl": "other"}, RedrivePolicy=OWN_POLICY), OK, INVALID, "its own dead-letter queue"),
+    Case("2024-08", *setting({"QueueUrl": "other"}, RedrivePolicy=OWN_POLICY),
+        OK, INVALID, "its own dead-letter queue"),
     Case("2024-04", "GetQueueAttributes", {"QueueUrl": "none"}, PREFIX + "NonExistentQueue"),
     Case("2024-04", "GetQueueUrl", {"QueueName": "none"}, PREFIX + "NonExistentQueue"),
     Case(UNDATED, "GetQueueAttributes", QUEUE | {"AttributeNames": ["Colour"]}, NAME),

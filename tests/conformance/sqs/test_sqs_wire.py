@@ -101,7 +101,8 @@ ERRORS = [
     ("SetQueueAttributes", policy("missing"), INVALID),
     ("SetQueueAttributes", policy("jobs.fifo"), INVALID),
     ("SetQueueAttributes", policy("other", 0), "InvalidAttributeValue"),
-    ("StartMessageMoveTask", {"SourceArn": "arn:aws:sqs:r:0:jobs", "MaxNumberOfMessagesPerSecond": 1}, "UnsupportedOperation"),
+    ("StartMessageMoveTask", {"SourceArn": "arn:aws:sqs:r:0:jobs", "MaxNumberOfMessagesPerSecond": 1},
+     "UnsupportedOperation"),
     ("TagQueue", QUEUE | {"Tags": {str(number): "" for number in range(51)}}, INVALID),
 ]  # fmt: skip
 

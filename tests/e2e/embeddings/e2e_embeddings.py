@@ -1,4 +1,7 @@
-"""``docs/examples/embeddings``, unchanged, with its real model. Its programs run in the environment that the script makes."""
+"""``docs/examples/embeddings``, unchanged, with its real model.
+
+Its programs run in the environment that the script makes.
+"""
 
 import json
 import math

@@ -1,4 +1,7 @@
-"""The PostgreSQL backend, from the chart. The database is outside Kubernetes, and requires TLS and a password of pods."""
+"""The PostgreSQL backend, from the chart.
+
+The database is outside Kubernetes, and requires TLS and a password of pods.
+"""
 
 import os
 from collections.abc import Iterator

@@ -1,4 +1,7 @@
-"""A Django project with the manual's recipe for django-tenants, and decorated jobs. It runs in the script's environment."""
+"""A Django project with the manual's recipe for django-tenants, and decorated jobs.
+
+It runs in the script's environment.
+"""
 
 import json
 import subprocess

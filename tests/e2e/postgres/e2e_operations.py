@@ -1,4 +1,7 @@
-"""What operators do to a database, with real programs and volumes. ``scripts/e2e postgres`` runs this file; CI does not."""
+"""What operators do to a database, with real programs and volumes.
+
+``scripts/e2e postgres`` runs this file; CI does not.
+"""
 
 import asyncio
 import os
@@ -148,7 +151,7 @@ async def test_lease_outlasts_an_outage(server, tmp_path, outage, is_pooled):
 
 
 async def test_node_finds_promoted_standby_behind_its_own_pgbouncer(tmp_path):
-    """PgBouncer 1.18 keeps greeting clients with the ``in_hot_standby`` of its first server connection (its issue 859)."""
+    """PgBouncer 1.18 keeps greeting clients with the ``in_hot_standby`` of its first server connection (issue 859)."""
     async with PostgresPair(is_synchronous=False) as pair:
         poolers = [Pooler(tmp_path, server.port) for server in (pair.primary, pair.standby)]
         hosts = ",".join(f"127.0.0.1:{pooler.port}" for pooler in poolers)

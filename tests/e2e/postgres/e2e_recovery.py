@@ -39,7 +39,10 @@ def command_in(page: str, beginning: str) -> str:
 
 
 class Site:
-    """Two nodes on a primary and its standby. Call its methods in a thread: the standby streams through the event loop."""
+    """Two nodes on a primary and its standby.
+
+    Call its methods in a thread: the standby streams through the event loop.
+    """
 
     def __init__(self, pair: PostgresPair, folder: Path, stack: ExitStack) -> None:
         self.pair, self.folder = pair, folder

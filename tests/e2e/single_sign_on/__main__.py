@@ -1,4 +1,4 @@
-"""``scripts/e2e single-sign-on``: people and programs get in with the accounts of two real providers, as docs/security.md says.
+"""``scripts/e2e single-sign-on``: people and programs sign in through two real providers, as docs/security.md says.
 
 Their tokens end after 2 s, and the node accepts them for ``LEEWAY_S`` longer. Vault gives no refresh tokens, and its
 client has a secret. The build of conda-forge has no login page, so this program answers in its place, by Vault's API.

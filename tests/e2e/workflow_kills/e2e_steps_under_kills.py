@@ -198,7 +198,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
 
 
 class Killing:
-    """The connection of a worker, whose leader is killed while each append is in flight, and again after its response."""
+    """A worker's connection, whose leader is killed while each append is in flight, and again after its response."""
 
     def __init__(self, client: raftq.AsyncClient, cluster: ClusterProcess) -> None:
         self.kills = 0

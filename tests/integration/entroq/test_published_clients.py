@@ -1,4 +1,4 @@
-"""EntroQ's published Python clients, unchanged, against real nodes: one, three whose leader dies, and over PostgreSQL."""
+"""EntroQ's published Python clients, unchanged, against real nodes: one, three whose leader dies, and on PostgreSQL."""
 
 from collections.abc import Collection
 from itertools import product

@@ -1,4 +1,7 @@
-"""``raftq export`` and ``raftq import`` against real nodes: from a cluster under load to PostgreSQL and back, and what goes wrong."""
+"""``raftq export`` and ``raftq import`` against real nodes.
+
+The tests move data from a cluster under load to PostgreSQL and back, and cover the failures.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A program on gevent's greenlets, such as a web app of ``gunicorn -k gevent``, uses the blocking client like any other."""
+"""A program on gevent's greenlets, such as a web app of ``gunicorn -k gevent``, can use the blocking client."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What ``docs/migrating.md`` and ``docs/predecessors.md`` say of other queues' commands is run, line by line, against a node."""
+"""Run the commands in ``docs/migrating.md`` and ``docs/predecessors.md``, line by line, against a node."""
 
 import re
 import shlex

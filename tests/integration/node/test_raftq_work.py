@@ -135,7 +135,17 @@ def test_work_ends_child_processes_before_it_releases_their_job(tmp_path: Path) 
         raftq.Client(node.text_url) as client,
     ):
         client.put("/films/encode", {})
-        command = [sys.executable, "-m", "raftq.cli", "work", "films", "--url", node.text_url, "--drain", "0s"]  # fmt: skip
+        command = [
+            sys.executable,
+            "-m",
+            "raftq.cli",
+            "work",
+            "films",
+            "--url",
+            node.text_url,
+            "--drain",
+            "0s",
+        ]
         with subprocess.Popen(
             command, cwd=tmp_path, env=child_environment(), stdout=subprocess.PIPE
         ) as worker:

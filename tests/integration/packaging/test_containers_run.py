@@ -127,7 +127,7 @@ def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
 
 
 def own_network(offset: int) -> str:
-    """The first three numbers of addresses of this process alone, so that ports are free; all of 127/8 is this machine."""
+    """Return three address octets unique to this process, so that ports are free. All of 127/8 is loopback."""
     return f"127.{offset + os.getpid() // 256 % 64}.{os.getpid() % 256}"
 
 

@@ -1,4 +1,7 @@
-"""``kill -9`` of the database server under load: what was acknowledged is there, what was refused is not, nothing is done twice."""
+"""``kill -9`` of the database server under load.
+
+Acknowledged writes survive, refused writes have no effect, and nothing is done twice.
+"""
 
 import asyncio
 import time

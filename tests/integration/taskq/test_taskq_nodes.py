@@ -1,4 +1,4 @@
-"""TaskQ's promises over real nodes: integer ids that never repeat, whatever dies, and one queue seen from every node."""
+"""TaskQ's promises on real nodes: integer ids that never repeat, whatever dies, and one queue seen from every node."""
 
 import json
 import socket

@@ -14,7 +14,9 @@ async function run({ ending, value }: any, job: RunningJob): Promise<unknown> {
   if (ending === "reject") throw new Reject("no paper");
   if (ending === "progress") job.progress(value);
   if (["emit", "hang", "outdate"].includes(ending)) job.emit(value);
-  while (ending === "outdate" && !(await raftq.request("GET", "/v1/tasks/{id}", { id: job.id })).replaced) await sleep(10);
+  while (ending === "outdate" && !(await raftq.request("GET", "/v1/tasks/{id}", { id: job.id })).replaced) {
+    await sleep(10);
+  }
   if (ending === "hang" || ending === "overrun") {
     if (!job.signal.aborted) await once(job.signal, "abort");
     job.signal.throwIfAborted();

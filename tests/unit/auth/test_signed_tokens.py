@@ -68,7 +68,8 @@ async def test_identify_derives_name_and_grants_from_jwt_claims(
     assert found is not None
     assert found[1].name == "ada@example.org"
     assert dict(found[1].grants) == {
-        "/mail/*": permissions.CLAIM | permissions.CHANGE | permissions.DELETE, "/mail/sent": permissions.INSERT, "*": permissions.READ,
+        "/mail/*": permissions.CLAIM | permissions.CHANGE | permissions.DELETE,
+        "/mail/sent": permissions.INSERT, "*": permissions.READ,
     }  # fmt: skip
 
 

@@ -1,4 +1,7 @@
-"""``raftq check --against``: which waiting jobs would new code stop? The jobs are in memory, as old code has left them."""
+"""``raftq check --against``: which waiting jobs would new code stop?
+
+The jobs are in memory, as old code has left them.
+"""
 
 import sys
 from collections.abc import Iterator

@@ -1,4 +1,7 @@
-"""Jobs from the shell: listed, requeued and cancelled by app, function, state and error. Over the double of a cluster."""
+"""Jobs from the shell: listed, requeued and cancelled by app, function, state and error.
+
+Over the double of a cluster.
+"""
 
 import json
 import shlex

@@ -1,4 +1,7 @@
-"""``raftq perfectqueue list`` and its like do with jobs of raftq what ``perfectqueue`` does. Over the double of a cluster."""
+"""``raftq perfectqueue list`` and its like do with jobs of raftq what ``perfectqueue`` does.
+
+Over the double of a cluster.
+"""
 
 from pathlib import Path
 

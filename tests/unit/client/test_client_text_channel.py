@@ -466,7 +466,7 @@ async def test_text_channel_close_while_connecting_fails_call():
 
 @pytest.mark.asyncio
 async def test_text_channel_close_racing_connect_leaks_no_socket(node, monkeypatch):
-    """``create_connection(happy_eyeballs_delay=…)`` of asyncio leaves one open (CPython 3.8 to 3.13, ``asyncio/staggered.py``).
+    """``create_connection(happy_eyeballs_delay=…)`` leaks a socket (CPython 3.8 to 3.13, ``asyncio/staggered.py``).
 
     The race has a winner by then, and the cancelled caller never learns of it. Of 400 connections to this machine that
     were cancelled in one of their first twelve turns, 231 left a socket to the garbage collector.

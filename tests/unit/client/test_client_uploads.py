@@ -17,7 +17,10 @@ PROTOCOLS = pytest.mark.parametrize("scheme", ["raftq", "http"])
 
 
 class Network:
-    """Replaces the sockets of both protocols. A host's name says how it behaves: ``slow``, ``silent``, ``dead``, ``ok``."""
+    """Replaces the sockets of both protocols.
+
+    A host's name says how it behaves: ``slow``, ``silent``, ``dead``, ``ok``.
+    """
 
     def __init__(self, runner):
         self.run, self.loop = runner.run, runner.get_loop()

@@ -104,7 +104,8 @@ def test_check_segment_accepts_every_operation_kind(operation):
 @pytest.mark.parametrize(
     "bad",
     [
-        7, (), ("1",), (99,), (op.TICK, 1), (op.VERIFY, 1), (op.FORGET, (), (1,)), (op.CLAIM, (), "", (1,), 1, 1, False, False),
+        7, (), ("1",), (99,), (op.TICK, 1), (op.VERIFY, 1), (op.FORGET, (), (1,)),
+        (op.CLAIM, (), "", (1,), 1, 1, False, False),
         (op.CLAIM, (), "", ("/q",), MAX_NUMBER + 1, 1, False, False),
         (op.MODIFY, (), "", (("/q", "a"),), (), (), (), ()),
         (op.MODIFY, (), "", (("/q", "a", 9, 0, b"", 0, 0, 0, "", False),), (), (), (), ()),

@@ -1,4 +1,4 @@
-"""When a node writes its history: soon if it is quiet, and in large batches if it is busy and a crash would lose nothing."""
+"""When a node writes its history: soon if it is quiet, in large batches if it is busy and a crash loses nothing."""
 
 import asyncio
 import sys

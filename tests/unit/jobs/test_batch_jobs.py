@@ -85,12 +85,30 @@ def test_batch_job_is_called_when_full_or_after_wait_in_order(app, jobs, is_asyn
 
 @both_kinds
 def test_exception_in_list_is_outcome_of_its_job(app, jobs, is_async):
-    outcomes = [0, OSError(), raftq.Reject("no"), raftq.Snooze("1h"), asyncio.CancelledError(), StopIteration(), "text", raftq.RetryError(delay="2h")]  # fmt: skip
+    outcomes = [
+        0,
+        OSError(),
+        raftq.Reject("no"),
+        raftq.Snooze("1h"),
+        asyncio.CancelledError(),
+        StopIteration(),
+        "text",
+        raftq.RetryError(delay="2h"),
+    ]
     work, _ = define(app, lambda _: outcomes, size=8, is_async=is_async)
     handles = enqueue(work, range(8))
     jobs.advance()
     retrying, failed = ("retrying", 1), ("failed", 1)
-    assert states(handles) == [("finished", 0), retrying, failed, ("scheduled", 0), retrying, retrying, failed, retrying]  # fmt: skip
+    assert states(handles) == [
+        ("finished", 0),
+        retrying,
+        failed,
+        ("scheduled", 0),
+        retrying,
+        retrying,
+        failed,
+        retrying,
+    ]
     assert app.client.task(handles[-1].id).at == jobs.queue.clock.time_ms() + 7_200_000
 
 
@@ -437,7 +455,8 @@ OPTIONS = {
     "timeout": ({"timeout": "20ms"}, hang, has_calls(ALL, *HALVES)),
     "expires": ({"expires": "1ms", "size": 5, "wait": "5ms"}, None, has_calls()),
     "keep": ({"keep": "2h"}, None, lambda app, _calls, handles: app.client.task(handles[0].id).keep_ms == 7_200_000),
-    "history": ({"history": False}, None, lambda app, *_: app.client.docs("/shop/raftq-functions")[0].value["history_ms"] == 0),
+    "history": ({"history": False}, None,
+        lambda app, *_: app.client.docs("/shop/raftq-functions")[0].value["history_ms"] == 0),
     "pool": ({"pool": "gpu"}, None, lambda app, *_: "/shop/work" in app.worker(pools=["gpu"]).queues),
     "max_running": ({"max_running": 1}, None, has_calls(ALL)),
     "max_running_per_group": ({"max_running_per_group": 1, **GROUPS}, None, has_calls([0, 2], [1, 3])),
@@ -448,7 +467,8 @@ OPTIONS = {
 }  # fmt: skip
 REFUSED = [
     {"schedule": "1h"}, {"timezone": "Asia/Tokyo"}, {"external": True}, {"attempts": 1}, {"order": "strict"},
-    {"max_running_per_group": 1}, {"rate_per_group": "1/s"}, {"burst": 1}, {"size": 0}, {"size": 1_001}, {"wait": "999d"},
+    {"max_running_per_group": 1}, {"rate_per_group": "1/s"}, {"burst": 1},
+    {"size": 0}, {"size": 1_001}, {"wait": "999d"},
 ]  # fmt: skip
 
 
@@ -534,7 +554,12 @@ async def test_cancelling_one_job_spares_call_and_keeps_its_slot(app, client, cl
         gate.wait(WAIT_TIMEOUT_S)
         return items
 
-    work, calls = define(app, (lambda items: asyncio.to_thread(body, items)) if is_async else body, size=2, is_async=is_async)  # fmt: skip
+    work, calls = define(
+        app,
+        (lambda items: asyncio.to_thread(body, items)) if is_async else body,
+        size=2,
+        is_async=is_async,
+    )
     handles = [await work.aenqueue(item) for item in range(4)]
     async with serving(worker := app.worker(client=client, concurrency=1)):
         await until(lambda: calls)

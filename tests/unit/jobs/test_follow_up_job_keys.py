@@ -275,10 +275,9 @@ def test_own_key_is_a_duplicate_with_keep(caplog, way, is_batch_job, keep, first
     def fetch_all(numbers: list[int]) -> None:
         fetch(*numbers)
 
-    if is_batch_job:
-        function = app.batch_job(size=1, keep=keep)(fetch_all)
-    else:
-        function = app.job(keep=keep)(fetch)
+    function = (
+        app.batch_job(size=1, keep=keep)(fetch_all) if is_batch_job else app.job(keep=keep)(fetch)
+    )
     with InMemoryApp(app) as jobs:
         job = function.options(key="home", **first).enqueue(1)
         jobs.advance("1m")
@@ -327,10 +326,9 @@ def test_own_key_does_not_delete_replacement_of_another_caller(way, is_batch_job
     def poll_all(urls: list[str]) -> None:
         poll(*urls)
 
-    if is_batch_job:
-        function = app.batch_job(size=1, keep=keep)(poll_all)
-    else:
-        function = app.job(keep=keep)(poll)
+    function = (
+        app.batch_job(size=1, keep=keep)(poll_all) if is_batch_job else app.job(keep=keep)(poll)
+    )
     with InMemoryApp(app) as jobs:
         function.options(key="k").enqueue("old")
         jobs.advance("150s")

@@ -1,4 +1,4 @@
-"""String type hints, as with ``from __future__ import annotations``, including those that only type checkers resolve."""
+"""String type hints, as with ``from __future__ import annotations``, including those only type checkers resolve."""
 
 from __future__ import annotations
 

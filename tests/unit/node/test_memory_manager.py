@@ -27,7 +27,10 @@ async def test_memory_manager_trims_once_per_large_drop() -> None:
 
 
 async def test_memory_manager_trims_each_minute_although_no_value_is_deleted() -> None:
-    """Backups, snapshot transfers and connections free memory too. In a soak run, a node kept 24 MiB after 5 minutes."""
+    """Backups, snapshot transfers and connections free memory too.
+
+    In a soak run, a node kept 24 MiB after 5 minutes.
+    """
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     trims = list[int]()
     manager = MemoryManager(lambda: Load(0, 0, 0, 0), lambda: trims.append(second))

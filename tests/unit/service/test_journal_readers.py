@@ -1,4 +1,4 @@
-"""Whatever a client writes into a journal, each reader in the node does linear work, and little of it on the event loop.
+"""Whatever a client writes into a journal, each reader in the node does linear work, little of it on the event loop.
 
 Work is the number of lines of Python that run, so the speed of the machine does not matter.
 """
@@ -111,7 +111,10 @@ async def costs_of(journal: Journal, counter: LineCounter) -> dict[str, int]:
 
 
 def generated(seed: int, size: int) -> Journal:
-    """Return a wide entry and ``size`` narrow ones. Quadratic work multiplies these two, or follows a chain of numbers."""
+    """Return a wide entry and ``size`` narrow ones.
+
+    Quadratic work multiplies these two, or follows a chain of numbers.
+    """
     random = Random(seed)
 
     def parts(at: int) -> list[tuple[str, Any]]:
@@ -129,7 +132,8 @@ def generated(seed: int, size: int) -> Journal:
         return [
             *[("in", [it]) for it in events], *[("out", [it]) for it in commands], ("cancelled", [number]),
             ("waiting", [["a", str(at)]]), ("read", {f"{number} {name}": True}), ("held", {f"{at} a": True}),
-            ("worker", "w" * 20), ("read", {f"{at} {name}": "update"}), ("replies", {f"{number} {name}": ["replied", 1]}),
+            ("worker", "w" * 20), ("read", {f"{at} {name}": "update"}),
+            ("replies", {f"{number} {name}": ["replied", 1]}),
         ]  # fmt: skip
 
     def entry(chosen: list[int], numbers: range) -> dict[str, Any]:

@@ -161,7 +161,10 @@ async def add_urgent(shop: "Shop") -> None:
 
 @dataclass
 class Row:
-    """A function, and what is reported after seven minutes. Each letter of ``jobs`` and ``arrivals`` is a job's group."""
+    """A function, and what is reported after seven minutes.
+
+    Each letter of ``jobs`` and ``arrivals`` is a job's group.
+    """
 
     kind: str
     body: Body  # of the job, or of the workflow's steps and children
@@ -213,7 +216,8 @@ ROWS = {
     "a group that was just resumed": Row(QUIET, snoozes(), STRICT, at_s={60: pause_a, 360: resume_a}),
     "jobs of a paused group expire": Row(QUIET, ends, {"expires": "1m"}, arrivals="a", at_s={0: pause_a}),
     "a schedule of a paused queue": Row(QUIET, ends, NO_OVERLAP, "", at_s={0: pause}),
-    "a run waits after a pause": Row(QUIET, takes_long, NO_OVERLAP | ONE, "", at_s={0: pause, 40: add_urgent, 380: resume}),
+    "a run waits after a pause": Row(QUIET, takes_long, NO_OVERLAP | ONE,
+        "", at_s={0: pause, 40: add_urgent, 380: resume}),
     "a job reports progress": Row(QUIET, reports_progress, ONE),
     "a child reports progress": Row(QUIET, reports_progress, ONE, flow=child),
     "a scheduled run reports progress": Row(QUIET, reports_progress, NO_OVERLAP, ""),

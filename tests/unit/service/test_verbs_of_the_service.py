@@ -59,7 +59,8 @@ async def test_verbs_insert_claim_renew_and_delete_task(caller):
     (task,) = (await caller("claim", queues=["/a"], claimant="w1"))["tasks"]
     assert task == {
         "id": inserted["id"], "version": 1, "queue": "/a", "at": START_MS + 30_000, "claimant": "w1",
-        "claims": 1, "attempt": 0, "priority": 0, "err": "", "origin": "", "expired_leases": 0, "created": START_MS, "modified": START_MS,
+        "claims": 1, "attempt": 0, "priority": 0, "err": "", "origin": "",
+        "expired_leases": 0, "created": START_MS, "modified": START_MS,
         "value": {"n": 1},
     }  # fmt: skip
     renewed = await caller(
@@ -144,7 +145,8 @@ async def test_queues_returns_statistics(caller):
          "oldest_ready_at": None, "order": "random", "paused": False, "blocked": 0, "retrying": 0, "suspended": 0,
          "role": "work", "function": "/a"},
         {"name": "/b", "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "max_claims": 0,
-         "order": "fifo", "paused": True, "blocked": 0, "retrying": 0, "suspended": 0, "role": "work", "function": "/b"},
+         "order": "fifo", "paused": True, "blocked": 0, "retrying": 0,
+         "suspended": 0, "role": "work", "function": "/b"},
     ]  # fmt: skip
     assert len((await caller("queues", limit=1))["queues"]) == 1
 

@@ -55,7 +55,8 @@ async def test_reason_names_limiting_setting_with_values() -> None:
         for settings, code, text in (
             ({"paused": True}, "paused", "the queue a is paused"),
             ({"max_running": 2}, "max_running", "2 tasks of a are running, which is its concurrency limit"),
-            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada are running, which is its concurrency limit"),
+            ({"max_running_per_group": 2}, "max_running_per_group",
+             "2 tasks of the group ada are running, which is its concurrency limit"),
         ):  # fmt: skip
             await shop.service.run([configure("a")._replace(**settings)])
             reason = await shop.reason(waiting)

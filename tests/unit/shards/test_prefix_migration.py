@@ -62,7 +62,14 @@ async def stalled(shards, name, step, *, is_applied=False):
     own._backend.submit = submit
 
 
-STEPS = [("mail", "begin"), ("mail", "part"), ("mail", "seal"), ("main", "release"), ("mail", "open"), ("main", "drop")]  # fmt: skip
+STEPS = [
+    ("mail", "begin"),
+    ("mail", "part"),
+    ("mail", "seal"),
+    ("main", "release"),
+    ("mail", "open"),
+    ("main", "drop"),
+]
 
 
 @pytest.mark.parametrize("is_applied", [False, True])

@@ -72,7 +72,8 @@ async def test_import_refuses_data_of_another_shard_before_it_deletes():
         await put(shards["main"], ("/shop", "s"))
         await put(shards["main"], ("/mail", "m"))
         for file, service, why in (
-            (await exported(shards["mail"], stale=True), shards["main"], "shards mail, and this node belongs to the shard main"),
+            (await exported(shards["mail"], stale=True), shards["main"],
+             "shards mail, and this node belongs to the shard main"),
             (await exported(plain), shards["mail"], "a store without shards"),
             (await exported(shards["main"]), plain, "runs without --shards"),
         ):  # fmt: skip

@@ -194,7 +194,11 @@ def test_check_lets_only_a_fifo_batch_be_delivered_again(
 def test_check_allows_discarded_output_unless_the_body_has_used_the_result(
     user: str, is_correct: bool
 ) -> None:
-    output = [e.Output("chunk", 1, "2", "order/3 pay a 0"), e.Output("discard", 2, "2"), e.Output("end", 2)]  # fmt: skip
+    output = [
+        e.Output("chunk", 1, "2", "order/3 pay a 0"),
+        e.Output("discard", 2, "2"),
+        e.Output("end", 2),
+    ]
     order = [step("order/3", user, "pay a"), e.Streamed("order/3", output, output)]
     findings, _ = check(Events([*CORRECT, *order]))
     assert any(finding.startswith("wrong output") for finding in findings) != is_correct

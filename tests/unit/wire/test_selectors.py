@@ -1,4 +1,7 @@
-"""An empty selector never means "all". Each optional string or list of a request is a selector, unless it is listed here."""
+"""An empty selector never means "all".
+
+Each optional string or list of a request is a selector, unless it is listed here.
+"""
 
 from typing import Any
 

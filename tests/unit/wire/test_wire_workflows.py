@@ -7,7 +7,10 @@ from raftq.wire.journal import entries as wire
 from raftq.wire.journal.signals import SignalLog
 
 JOURNAL = [
-    '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',
+    (
+        '{"t":1,"in":[["start",{},"seed"]],'
+        '"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}'
+    ),
     '{"t":2,"in":[["retry",1,5,"OSError"],["signal","ok",true,"a","ada"],["signal","ok",false,"a"],["signal","ok",1]]}',
     '{"t":3,"in":[["retry",1,5],["crashed",1]],"worker":"w2"}',
     '{"t":4,"in":[["done",1,"receipt"]],"out":[["job","/shop/pack",{},"cd","r.4"],["step","shop.ship",{}]]}',

@@ -14,7 +14,10 @@ INHERITING = [way for way in TABLE if TABLE[way] == "inherited"]
 
 
 class Shop:
-    """Starts work in one way, from a job or workflow of the tenant. ``seen`` has the new work's group, priority, and whether it is recorded."""
+    """Starts work in one way, from a job or workflow of the tenant.
+
+    ``seen`` has the new work's group, priority, and whether it is recorded.
+    """
 
     def __init__(self, app, jobs, options=None):
         self.app, self.jobs, self.seen = app, jobs, []

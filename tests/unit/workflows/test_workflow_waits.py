@@ -23,7 +23,7 @@ def classify(app):
 
 
 def views_of(jobs, handle):
-    """Return the status in the list, in the report, in ``status()`` and in ``raftq get``, and the timeline of the last."""
+    """Return the status in the list, the report, ``status()`` and ``raftq get``, and the timeline of the last."""
     shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
     state, _, rest = shown.partition("\nstate")[2].partition("\n")
     statuses = [handle.function.list()[0].status, handle.read().status, handle.status().reason]

@@ -174,7 +174,7 @@ class Message(typing_extensions.TypedDict):
 
 
 class Table(BaseModel):
-    """Like a table of SQLModel 0.0.59: only its constructor makes a usable row, and only ``model_validate`` validates."""
+    """Like a SQLModel 0.0.59 table: only its constructor makes a usable row, and only ``model_validate`` validates."""
 
     model_config = {"table": True}
     at: datetime

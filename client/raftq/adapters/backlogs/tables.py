@@ -72,8 +72,8 @@ def _read_rows(
 ) -> Iterator[Any]:
     """Yield the rows of a table in pages. ``columns`` must begin with id, and ``start_id`` be below every id."""
     query = (
-        f"SELECT {columns} FROM {table} WHERE {condition} "
-        f"AND id > %s ORDER BY id LIMIT {PAGE_SIZE}"  # noqa: S608 - the user supplies the table name
+        f"SELECT {columns} FROM {table} WHERE {condition} "  # noqa: S608 - the user supplies the table name
+        f"AND id > %s ORDER BY id LIMIT {PAGE_SIZE}"
     )
     last_id = start_id
     with connection.cursor() as cursor:

@@ -90,7 +90,10 @@ class QoS(virtual.QoS):
 
 
 class Delivery(virtual.Message):
-    """A received message. If it cannot be decoded, it goes to the dead-letter queue even when Celery acknowledges it."""
+    """A received message.
+
+    If it cannot be decoded, it goes to the dead-letter queue even when Celery acknowledges it.
+    """
 
     body: Any
 
@@ -193,7 +196,10 @@ class Channel(virtual.Channel):
         return inserts
 
     def _expiry_of(self, message: Payload, queue: str) -> Duration | None:
-        """Return when a message of the default exchange expires, because nobody deletes the queue of a caller that has gone."""
+        """Return when a message of the default exchange expires.
+
+        Nobody deletes the queue of a caller that has gone.
+        """
         expiry = self.connection.queue_expiry
         if expiry_ms := bridge_of(self._client).call(lambda client: expiry.read(client, queue)):
             return expiry_ms / 1_000

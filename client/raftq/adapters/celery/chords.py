@@ -67,7 +67,10 @@ class Chords:
                     await client.modify(doc_deletes=docs)
 
     async def set_size(self, client: AsyncClient, group: str, size: int) -> None:
-        """Store the number of parts of a chord. It never shrinks: Celery 5.4 also reports the size of a nested group."""
+        """Store the number of parts of a chord.
+
+        It never shrinks: Celery 5.4 also reports the size of a nested group.
+        """
         await self._docs.write(client, doc_id(group, "size"), lambda old: max(old or 0, size))
 
     async def set_header(self, client: AsyncClient, group: str, header: str | bytes) -> None:

@@ -70,7 +70,7 @@ class Feed:
         self._loop = asyncio.get_running_loop()
 
     def call_threadsafe(self, action: Callable[["Feed"], object]) -> "Future[None]":
-        """Call ``action(self)`` in the feed's event loop. Thread-safe; calls run in the order in which they were made."""
+        """Call ``action(self)`` in the feed's event loop. Thread-safe; calls run in FIFO order."""
         done = Future[None]()
 
         def call() -> None:
@@ -106,7 +106,7 @@ class Feed:
         self._changed.set()
 
     def cancel(self, name: str) -> None:
-        """Stop consuming from a queue, and release its tasks that are still in the inbox. With ``no_ack`` they are lost.
+        """Stop consuming from a queue, and release its tasks that are still in the inbox. ``no_ack`` loses them.
 
         The channel's thread must wait for this call, because it must not read the inbox meanwhile.
         """

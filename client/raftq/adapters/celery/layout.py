@@ -43,7 +43,7 @@ class Location(NamedTuple):
         return f"{self.path}/{quoted(name)}"
 
     def transient_queue(self, name: str) -> str:
-        """Return the raftq name of an auto-delete or exclusive queue, whose messages are dropped if no consumer waits."""
+        """Return the raftq name of an auto-delete or exclusive queue, which drops messages if no consumer waits."""
         return f"{self.path}/transient/gc=0/{quoted(name)}"
 
     @property

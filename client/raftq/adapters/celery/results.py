@@ -243,7 +243,9 @@ class ResultBackend(KeyValueStoreBackend):
 
     def add_pending_result(self, result: Any, weak: bool = False) -> Any:
         """Under gevent or eventlet, wait for a result in the background, which calls the callbacks of ``then``."""
-        if (library := detect_environment()) != "default" and not (result.ignored or result._cache):  # noqa: SLF001 - no public check without a request
+        library = detect_environment()
+        # Celery has no public check for a cached result that does not make a request.
+        if library != "default" and not (result.ignored or result._cache):  # noqa: SLF001
             self._just_added = 0 if id(result) in self._awaited else id(result)
             self._awaited[id(result)] = weakref.ref(result) if weak else lambda: result
             if self._drainer is None:

@@ -104,7 +104,7 @@ class RaftqBroker(Connected, AsyncBroker):
     def _parse_or_dead_letter(
         self, task: Task, tag: str, deliveries: Deliveries
     ) -> TaskiqMessage | None:
-        """Return a task's message if this worker can run it. Otherwise dead-letter or release the task, and return None.
+        """Return a task's message if this worker can run it. If not, dead-letter or release the task, and return None.
 
         Taskiq must not get such a message, because it would acknowledge it without running it.
         """

@@ -1,4 +1,4 @@
-"""``raftq cluster add|remove|ban|promote|replace|transfer|upgrade``: change the members, the leader or the log format."""
+"""``raftq cluster add|remove|ban|promote|replace|transfer|upgrade``: change the members, leader or log format."""
 
 from typing import TYPE_CHECKING
 

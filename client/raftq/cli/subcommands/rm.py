@@ -54,7 +54,7 @@ def command(
     force: bool,
     **filters: Any,
 ) -> int:
-    """Delete tasks. Tasks that another client has claimed are refused, and so are workflows that have started and not ended.
+    """Delete tasks. Tasks claimed by another client are refused, and so are workflows that have started and not ended.
 
     With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
     kept, and so are those that are inserted or changed meanwhile.

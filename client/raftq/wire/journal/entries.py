@@ -349,7 +349,7 @@ class JournalEntry(Struct, omit_defaults=True):
     postponed: dict[str, str] = field(default_factory=dict)
     """The errors of the signals that had another type, but stay unread (``raftq.workflows.postponed_signals``)."""
     held: dict[str, bool] = field(default_factory=dict)
-    """True if ``flow.receive`` has taken a signal in ``read``, but the body has not awaited that call; False once it has."""
+    """True if ``flow.receive`` took a signal in ``read``, but the body has not awaited that call; False once it has."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
     is_deadlocked: bool = False
@@ -371,13 +371,13 @@ class JournalEntry(Struct, omit_defaults=True):
     waiting: list[list[str]] | None = None
     """The names of each ``receive`` that waits after this entry, if that has changed. Only the timeline reads it."""
     emitted: list[str] = field(default_factory=list)
-    """The digests of the body's chunks that were added to the stream with this entry (``raftq.workflows.body_output``)."""
+    """The digests of the body's chunks added to the stream with this entry (``raftq.workflows.body_output``)."""
     has_more_output: bool = False
     """Whether the body has emitted further chunks, which a later entry stores."""
 
 
 class StuckReason(Struct):
-    """Why a workflow cannot continue: no worker's code matches, its children are refused, a deadlock, or a restart waits."""
+    """Why a workflow is stuck: no worker's code matches, its children are refused, a deadlock, or a restart waits."""
 
     code: Open[Literal["code_changed", "children_refused", "deadlocked", "restart_blocked"]]
     text: str
@@ -385,7 +385,10 @@ class StuckReason(Struct):
 
 
 class FailingStep(Struct):
-    """A step that is retried. ``error`` is the headline of its last failure, and ``at`` the time of its next attempt."""
+    """A step that is retried.
+
+    ``error`` is the headline of its last failure, and ``at`` the time of its next attempt.
+    """
 
     name: str
     failures: int
@@ -555,7 +558,7 @@ class TimelineStep(Struct, kw_only=True):
 
 
 class TimelineMap(Struct, kw_only=True):
-    """A ``flow.map`` of the function ``name`` over ``items`` items. The four counts are those of the children begun so far.
+    """A ``flow.map`` of the function ``name`` over ``items`` items. The four counts cover the children begun so far.
 
     ``ended`` is 0 while one is open. ``slowest`` is the number of the step that has run longest of
     those that have ended.
@@ -574,7 +577,10 @@ class TimelineMap(Struct, kw_only=True):
 
 
 class SignalWait(Struct, kw_only=True):
-    """A wait for one of the signals ``names``. ``timer`` is the number of the step that is its timeout, if it has one."""
+    """A wait for one of the signals ``names``.
+
+    ``timer`` is the number of the step that is its timeout, if it has one.
+    """
 
     names: list[str]
     started: int

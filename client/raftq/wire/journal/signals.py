@@ -147,7 +147,10 @@ class SignalLog:
         return len(self._hashes) + len(self._counts)
 
     def follow(self, only: Iterable[Signal]) -> bool:
-        """Replace ``only``, and empty ``signals``. Return False instead if the earlier entries would be needed again."""
+        """Replace ``only``, and empty ``signals``.
+
+        Return False instead if the earlier entries would be needed again.
+        """
         wanted = {signal.identity(): signal for signal in only}
         if any(hash(identity) in self._hashes for identity in wanted.keys() - self._only.keys()):
             return False
@@ -250,7 +253,10 @@ def _answer(signal: ReceivedSignal, reply: UpdateReply) -> None:
 
 
 def settle(signals: Iterable[ReceivedSignal], state: str, *, can_requeue: bool) -> None:
-    """Mark the signals that a workflow in this ``state`` will not read or answer. They must be from its whole journal."""
+    """Mark the signals that a workflow in this ``state`` will not read or answer.
+
+    They must be from its whole journal.
+    """
     if state not in _NO_REPLY:
         return
     for signal in signals:

@@ -82,7 +82,8 @@ def signal(table: WorkflowTable) -> op.Modify:
 
 
 WRITES: dict[str, tuple[Build, int]] = {
-    "task": (lambda _: request(op.Insert(JOBS, "a", value=LARGE, err="e", optional=OptionalFields(headers=b"{}", key="k"))), growth.NEW),
+    "task": (lambda _: request(op.Insert(JOBS, "a", value=LARGE, err="e",
+        optional=OptionalFields(headers=b"{}", key="k"))), growth.NEW),
     "links": (lambda t: transact(inserts=[op.Insert(JOBS, "a")], links=[(0, (t.insert(JOBS).id,))]), growth.NEW),
     "first entry": (first_entry, growth.BEGIN),
     "signal": (signal, growth.BEGIN),

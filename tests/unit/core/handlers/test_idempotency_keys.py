@@ -310,7 +310,10 @@ def test_claim_retry_returns_only_unmodified_tasks() -> None:
 
 
 def test_claim_retry_reports_remaining_lease_and_omits_expired_tasks() -> None:
-    """A worker counts the lease from the answer on. If it counted the whole lease, another worker would have the task, too."""
+    """A worker counts the lease from the answer on.
+
+    If it counted the whole lease, another worker would have the task, too.
+    """
     table = TaskTable()
     table.insert("/a", "x")
     table.do(claim("/a", key="k", fingerprint=b"m", lease_ms=30_000))

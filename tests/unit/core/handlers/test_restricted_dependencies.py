@@ -1,4 +1,4 @@
-"""New tasks that wait for others, inserted by somebody with few permissions: the answer does not tell which tasks exist."""
+"""New tasks that wait for others, inserted by a restricted client: the answer does not tell which tasks exist."""
 
 from typing import Any
 

@@ -81,7 +81,8 @@ def test_order_change_is_deterministic_across_restore(seed: int, groups: list[st
         operations = [
             modify(
                 inserts=[op.Insert("/a", f"{step}.{n}", priority=n % 3, group=random.choice(groups)) for n in range(9)],
-                deletes=[op.Target(id_, tasks[id_].version) for id_ in random.sample(sorted(tasks), min(2, len(tasks)))],
+                deletes=[op.Target(id_, tasks[id_].version)
+                         for id_ in random.sample(sorted(tasks), min(2, len(tasks)))],
             ),
             op.Claim(op.CLAIM, (), "w", ("/a",), 60_000, random.randrange(1, 4), False),
         ]  # fmt: skip

@@ -152,7 +152,8 @@ async def test_purge_leaves_room_for_new_tasks(
     node = await node_with_little_room(monkeypatch, 500_000)
     async with AsyncExitStack() as stack:
         if is_exporting:
-            await anext(await stack.enter_async_context(aclosing(node.backend.export())))  # type: ignore[type-var] # a generator
+            export = aclosing(node.backend.export())  # type: ignore[type-var] # a generator
+            await anext(await stack.enter_async_context(export))
         purge = asyncio.ensure_future(node.backend.purge())
         for _ in range(100):
             await run(node, purge, 5)
