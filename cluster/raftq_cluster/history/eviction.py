@@ -35,8 +35,8 @@ END;"""  # noqa: S608 - constants
 
 # No row of a prefix has a position below ``oldest``.
 SCHEMA: Final = (
-    "CREATE TABLE IF NOT EXISTS history_usage (prefix TEXT PRIMARY KEY, "  # noqa: S608
-    "bytes INTEGER, oldest INTEGER) WITHOUT ROWID;"
+    "CREATE TABLE IF NOT EXISTS history_usage "  # noqa: S608
+    "(prefix TEXT PRIMARY KEY, bytes INTEGER, oldest INTEGER) WITHOUT ROWID;"
     "CREATE TRIGGER IF NOT EXISTS history_unused AFTER UPDATE ON history_usage WHEN NEW.bytes <= 0"
     " BEGIN DELETE FROM history_usage WHERE prefix = NEW.prefix; END;"
     + _triggers("history", _ROW_BYTES, "NEW.position")
@@ -45,8 +45,8 @@ SCHEMA: Final = (
 _OF_PREFIX: Final = f"{_PREFIX.format('history')} = ? AND position >= ?"
 _ROWS_OF_PREFIX: Final = f"FROM raftq.history WHERE {_OF_PREFIX}"
 _DELETE_STATS: Final = (
-    "DELETE FROM raftq.history_stats WHERE (queue, hour, "  # noqa: S608
-    "outcome, ran_ms) IN (SELECT queue, hour, outcome, ran_ms"
+    "DELETE FROM raftq.history_stats WHERE (queue, hour, outcome, ran_ms)"  # noqa: S608
+    " IN (SELECT queue, hour, outcome, ran_ms"
     f" FROM raftq.history_stats AS stats WHERE {_PREFIX.format('stats')} = ? LIMIT {EVICTED_ROWS})"
 )
 
