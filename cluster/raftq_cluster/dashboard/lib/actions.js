@@ -11,7 +11,8 @@ export const rerun = (id) => change('POST', '/v1/rerun', { id, claimant: claiman
 
 export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)
 
-export const sentence = (text) => text.replace(/^(the|there|task|this) /, (word) => word[0].toUpperCase() + word.slice(1))
+export const sentence = (text) =>
+  text.replace(/^(the|there|task|this) /, (word) => word[0].toUpperCase() + word.slice(1))
 
 // What has happened to one task, for a toast.
 export function describe({ id, outcome, detail }) {

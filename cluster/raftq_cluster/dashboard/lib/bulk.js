@@ -45,7 +45,8 @@ async function* pagesOf(path, body) {
 // An action yields the node's replies for one selection. options: fields of the request, such as
 // `before` and `dry_run`.
 const jobAction = (path) => (each, options) => pagesOf(path, {
-  ...(each.ids ? { ids: each.ids } : { ...filterOf(each), state: each.state ?? 'failed' }), max_results: CANARY_SIZE, ...options,
+  ...(each.ids ? { ids: each.ids } : { ...filterOf(each), state: each.state ?? 'failed' }),
+  max_results: CANARY_SIZE, ...options,
 })
 const requeue = jobAction('/v1/requeue')
 const cancel = jobAction('/v1/cancel')
@@ -82,7 +83,9 @@ async function count(action, selections) {
   } finally {
     toast?.discard()
   }
-  tally.total = selections.every(({ ids }) => ids) ? tally.sample.length : tally.changed + tally.refused + tally.workflows
+  tally.total = selections.every(({ ids }) => ids)
+    ? tally.sample.length
+    : tally.changed + tally.refused + tally.workflows
   if (!tally.total) progress({ total: 0, done: () => 'No matching tasks remain' }).end()
   return tally
 }
@@ -137,7 +140,9 @@ async function run(action, selections, options, { toast, tally, after = async ()
 function refusals({ refused, needsFork, results }) {
   const { detail, selection } = results.find(({ outcome }) => outcome === 'refused') ?? {}
   if (refused < 2) return refused ? sentence(detail) : ''
-  if (selection.ids || selection.group || needsFork < refused) return `${tasks(refused)} were refused. For example: ${detail}`
+  if (selection.ids || selection.group || needsFork < refused) {
+    return `${tasks(refused)} were refused. For example: ${detail}`
+  }
   const command = line('raftq fork', [selection.queue], filterFlags(selection) || '--all')
   return `${exact(refused)} workflows cannot be requeued, because no step would run again. Fork instead: ${command}`
 }
@@ -166,7 +171,9 @@ async function outcomeOf(canary, toast) {
 // The user can navigate away or dismiss the toast at any time.
 async function reportOutcome(canary, toast) {
   const failedAgain = await outcomeOf(canary, toast)
-  if (!toast.isStopped) toast.end(failedAgain ? `${failedAgain}.` : canary.length === 1 ? 'It completed.' : 'All completed.')
+  if (!toast.isStopped) {
+    toast.end(failedAgain ? `${failedAgain}.` : canary.length === 1 ? 'It completed.' : 'All completed.')
+  }
 }
 
 export async function requeueTasks(selections) {
@@ -177,9 +184,11 @@ export async function requeueTasks(selections) {
     isOne || !tally.changed ? new FormData() : openDialog({
       title: `Requeue ${tasks(tally.changed)}`,
       message: `${message} Each task returns to its original queue, with its attempt count reset.`
-        + ifWorkflows(tally, `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(tally)}`),
+        + ifWorkflows(tally,
+          `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(tally)}`),
       fields: tally.changed > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
-        <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
+        <label><input type="radio" name="how" value="first"
+          checked>${CANARY_SIZE} first, the rest if those succeed</label>
         <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
       commands: (values) => (values.get('how') === 'first' ? [line('raftq requeue', idsOf(firstOf(tally)))] : all),
       submit: `Requeue ${tasks(tally.changed)}`,
@@ -197,7 +206,8 @@ export async function requeueTasks(selections) {
     const failedAgain = await outcomeOf(first, toast)
     return failedAgain && `${failedAgain}: the rest were not requeued.`
   }
-  const end = (form.get('how') === 'first' && await run(requeue, [{ ids: idsOf(first) }], { before }, { toast, tally, after }))
+  const end = (form.get('how') === 'first'
+    && await run(requeue, [{ ids: idsOf(first) }], { before }, { toast, tally, after }))
     || await run(requeue, selections, { before }, { toast, tally })
   const problem = end || (isOne ? '' : refusals(tally))
   toast.end(problem)
@@ -241,7 +251,8 @@ export async function move(selections) {
 export async function remove(selections) {
   const { found, form } = await confirmSelection(deleteTasks, selections, (tally, message) => openDialog({
     title: `Delete ${tasks(tally.total)}?`,
-    message: `${message} Their values and tracebacks are deleted too, and tasks that need their success are cancelled. This cannot be undone.`
+    message: `${message} Their values and tracebacks are deleted too, and tasks that need their success are cancelled.`
+      + ' This cannot be undone.'
       + ifWorkflows(tally, 'Workflows are cancelled instead, so that their compensations run.'),
     commands: () => (tally.workflows > 0 ? [] : selections.map(rm)),
     submit: `Delete ${tasks(tally.total)}`,
@@ -251,7 +262,8 @@ export async function remove(selections) {
   const [{ before, workflows }, deleted, cancelled] = [found, newTally(), newTally()]
   const done = () => [
     (deleted.changed > 0 || !workflows) && `${tasks(deleted.changed)} deleted`,
-    workflows > 0 && `Cancellation of ${exact(cancelled.changed)} ${cancelled.changed === 1 ? 'workflow' : 'workflows'} requested`,
+    workflows > 0
+      && `Cancellation of ${exact(cancelled.changed)} ${cancelled.changed === 1 ? 'workflow' : 'workflows'} requested`,
   ].filter(Boolean).join('. ')
   const toast = progress({ total: found.total, done })
   toast.end(await run(deleteTasks, selections, { before }, { toast, tally: deleted })

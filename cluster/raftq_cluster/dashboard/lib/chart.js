@@ -42,11 +42,13 @@ class Chart extends HTMLElement {
   set series({ inserted, done, failed: ended, retried, step, end }) {
     const failed = ended.map((count, n) => count + retried[n]) // including failures that are retried
     const isNew = !this.data
-    const perMinute = (values) => values.map((_, n) => values.slice(0, n + 1).slice(-MINUTE / step).reduce((a, b) => a + b))
+    const perMinute = (values) =>
+      values.map((_, n) => values.slice(0, n + 1).slice(-MINUTE / step).reduce((a, b) => a + b))
     const max = Math.max(...[inserted, done, failed].flatMap(perMinute))
     const unit = max > 0 && max < 60 ? 'minute' : 'second' // for rates below 1/s
     const begin = firstStep(inserted, done, failed)
-    const rates = (values) => (unit === 'minute' ? perMinute(values) : values.map((value) => (value * 1000) / step)).slice(begin)
+    const rates = (values) =>
+      (unit === 'minute' ? perMinute(values) : values.map((value) => (value * 1000) / step)).slice(begin)
     this.data = { added: rates(inserted), done: rates(done), failed: rates(failed), step, end, unit }
     const isNow = this.at === this.last
     this.last = this.data.done.length - 1
@@ -89,8 +91,8 @@ class Chart extends HTMLElement {
     const besidePeak = atPeak < width / 2 ? Math.max(atPeak + 6, 2 * EDGE) : atPeak - 6
     const line = path(done, x, y)
     const when = (time) => x(last - (end - time) / step)
-    const message = `Tasks per ${unit} over the last ${formatDuration(step * last)}; now ${rate(done[last])} completed and
-      ${rate(failed[last])} failed. Arrow keys show earlier values.`
+    const message = `Tasks per ${unit} over the last ${formatDuration(step * last)}; now ${rate(done[last])} completed
+      and ${rate(failed[last])} failed. Arrow keys show earlier values.`
     render(this, html`
       <div class="legend">
         ${legend('done', `Completed per ${unit}`, 'M0 4h14', done[at])}

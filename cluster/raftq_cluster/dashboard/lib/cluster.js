@@ -29,7 +29,8 @@ export const members = cached(async () => {
   const cluster = await get('/v1/cluster')
   node.hasLeader = cluster.leader !== ''
   const before = signature
-  const nodes = cluster.members.map(({ id, role, unreachable, warnings, outage }) => [id, role, unreachable, warnings, outage])
+  const nodes = cluster.members.map(({ id, role, unreachable, warnings, outage }) =>
+    [id, role, unreachable, warnings, outage])
   signature = JSON.stringify([cluster.leader, cluster.warnings, nodes])
   if (signature !== before) invalidate()
   return cluster

@@ -38,18 +38,21 @@ export const section = (title, aside, content) => html`
   </section>`
 
 // A list of facts by their titles. Those without a value are left out.
-export const details = (facts) => html`<dl class="details">${Object.entries(facts).map(([title, value]) => !!value && html`
-  <dt>${title}</dt><dd>${value}</dd>`)}</dl>`
+export const details = (facts) =>
+  html`<dl class="details">${Object.entries(facts).map(([title, value]) => !!value && html`
+    <dt>${title}</dt><dd>${value}</dd>`)}</dl>`
 
 // The same, side by side.
-export const factStrip = (facts) => html`<dl class="facts">${Object.entries(facts).map(([title, value]) => !!value && html`
-  <div><dt>${title}</dt><dd>${value}</dd></div>`)}</dl>`
+export const factStrip = (facts) =>
+  html`<dl class="facts">${Object.entries(facts).map(([title, value]) => !!value && html`
+    <div><dt>${title}</dt><dd>${value}</dd></div>`)}</dl>`
 
 // A segmented control. It calls the page method `name`.
 export const segmented = (name, label, options, selected) => html`
   <div class="segmented" role="group" aria-label="${label}">
     ${options.map((option) => html`
-      <button type="button" data-action="${name}" value="${option}" aria-pressed="${option === selected}">${option}</button>`)}
+      <button type="button" data-action="${name}" value="${option}"
+        aria-pressed="${option === selected}">${option}</button>`)}
   </div>`
 
 export const filter = (label, placeholder, more) => html`
@@ -58,10 +61,12 @@ export const filter = (label, placeholder, more) => html`
   </form>`
 
 export const searchForm = (fields, kind = '') => html`
-  <form class="filters history-search ${kind}" role="search">${fields}<button class="primary" type="submit">Search</button></form>`
+  <form class="filters history-search ${kind}"
+    role="search">${fields}<button class="primary" type="submit">Search</button></form>`
 
 export const groupField = (group) => html`
-  <label class="field">Group<input type="text" name="group" value="${group}" maxlength="64" pattern="\\s*\\S*\\s*" placeholder="all"></label>`
+  <label class="field">Group<input type="text" name="group" value="${group}"
+    maxlength="64" pattern="\\s*\\S*\\s*" placeholder="all"></label>`
 
 // Restricts a page to one group, by its `urlOfGroup(name)`. With a label, it also has a field for
 // the page's `onSearch`.

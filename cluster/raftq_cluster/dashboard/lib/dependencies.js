@@ -7,7 +7,8 @@ import { taskPage } from './routes.js'
 const MAX_SHOWN = 5 // on each side
 const ROW = 40 // must match app.css
 const WIDTH = 28
-const STATE_ORDER = ['failed', 'inaccessible', 'running', 'waiting', 'retrying', 'suspended', 'scheduled', 'blocked'] // blockers first
+// Blockers first.
+const STATE_ORDER = ['failed', 'inaccessible', 'running', 'waiting', 'retrying', 'suspended', 'scheduled', 'blocked']
 
 const withState = (task) => ({ state: 'inaccessible', ...task })
 const byState = (a, b) => STATE_ORDER.indexOf(a.state) - STATE_ORDER.indexOf(b.state)
@@ -28,8 +29,10 @@ function lines({ list, more }, mirrored) {
   const height = count * ROW
   const [from, to, half] = mirrored ? [WIDTH, 0, WIDTH / 2] : [0, WIDTH, WIDTH / 2]
   return html`
-    <svg class="lines" width="${WIDTH}" height="${height}" aria-hidden="true">${Array.from({ length: count }, (_, n) => html`
-      <path d="M${from} ${(n + 0.5) * ROW}C${half} ${(n + 0.5) * ROW} ${half} ${height / 2} ${to} ${height / 2}"/>`)}</svg>`
+    <svg class="lines" width="${WIDTH}" height="${height}"
+      aria-hidden="true">${Array.from({ length: count }, (_, n) => html`
+        <path d="M${from} ${(n + 0.5) * ROW}C${half} ${(n + 0.5) * ROW} ${
+          half} ${height / 2} ${to} ${height / 2}"/>`)}</svg>`
 }
 
 // dependencies: the fetched tasks of task.after; dependents: one page of the tasks that wait for it.

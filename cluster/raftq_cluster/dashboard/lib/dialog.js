@@ -5,7 +5,9 @@ import './command.js'
 
 // commands(form) returns the equivalent CLI commands. check(form) returns a validation error, if any.
 // message can also be a function of the form. error is shown until the form is submitted.
-export function openDialog({ title, message, fields, commands = () => [], submit, dismiss = 'Cancel', check, error, danger = false }) {
+export function openDialog({
+  title, message, fields, commands = () => [], submit, dismiss = 'Cancel', check, error, danger = false,
+}) {
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'dialog-title')
   render(dialog, html`
@@ -23,7 +25,8 @@ export function openDialog({ title, message, fields, commands = () => [], submit
   const update = () => {
     const values = new FormData(form)
     render(dialog.querySelector('h2 + .note'), html`${typeof message === 'function' ? message(values) : message}`)
-    render(dialog.querySelector('.commands'), commands(values).map((line) => html`<rq-command line="${line}"></rq-command>`))
+    render(dialog.querySelector('.commands'),
+      commands(values).map((line) => html`<rq-command line="${line}"></rq-command>`))
   }
   update()
   form.addEventListener('input', update)

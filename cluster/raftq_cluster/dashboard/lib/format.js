@@ -126,4 +126,5 @@ export function placeOf(name) {
   return process ? `process ${process} on ${host}${release ? `, release ${release}` : ''}` : host
 }
 
-export const argumentsPreview = (workflow) => valuePreview(workflow.value_size ? workflow : { value: workflow.arguments })
+export const argumentsPreview = (workflow) =>
+  valuePreview(workflow.value_size ? workflow : { value: workflow.arguments })

@@ -65,7 +65,9 @@ export function historyCharts(periods, hours, until) {
     },
     {
       title: `Failures ${per}`,
-      headline: [key('bad', 'failed', count(sum(periods, 'failed'))), key('retried', 'retried', count(sum(periods, 'retried')))],
+      headline: [
+        key('bad', 'failed', count(sum(periods, 'failed'))), key('retried', 'retried', count(sum(periods, 'retried'))),
+      ],
       series: [['retried', 'failed or retried', (it) => it.failed + it.retried], ['bad', 'failed', (it) => it.failed]],
       format: count,
     },

@@ -35,9 +35,13 @@ const attemptLog = ({ number, outcome, ended, log }) => html`
 
 function whyNoLines(attempts, workflow) {
   if (!attempts) return 'The job history, which stores the log lines, cannot be read now.'
-  if (!attempts.length) return 'The job history, which stores the log lines, has no attempt of this job: it is off, or they were removed.'
+  if (!attempts.length) {
+    return 'The job history, which stores the log lines, has no attempt of this job: it is off, or they were removed.'
+  }
   const id = workflow?.steps?.findLast(({ child, state }) => child && state === 'failed')?.child
-  if (id) return html`The workflow itself has no lines. Its <a href="${recordPage({ id })}">failed child</a> has its own log.`
+  if (id) {
+    return html`The workflow itself has no lines. Its <a href="${recordPage({ id })}">failed child</a> has its own log.`
+  }
   return html`No lines were stored. ${workflow && 'Each child has its own log. '}Lines need
     <code>raftq.App(…, logs="INFO")</code> and a logger whose level permits them.${
     attempts.some(({ outcome }) => outcome === 'expired') && ' An attempt whose lease has expired stores none.'}`
@@ -46,6 +50,8 @@ function whyNoLines(attempts, workflow) {
 // Without lines, only a failed job has the section, which then says why.
 export function logsSection(attempts, hasFailed, workflow, aside = '') {
   const logged = attempts?.filter(({ log }) => log).reverse() ?? []
-  if (logged.length) return section('Logs', aside || (logged.length > 1 && 'newest attempt first'), logged.map(attemptLog))
+  if (logged.length) {
+    return section('Logs', aside || (logged.length > 1 && 'newest attempt first'), logged.map(attemptLog))
+  }
   return !!hasFailed && section('Logs', '', html`<p class="note">${whyNoLines(attempts, workflow)}</p>`)
 }

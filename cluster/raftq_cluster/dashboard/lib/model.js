@@ -23,9 +23,12 @@ export const emptyRow = (name) => ({
 // An item of /v1/job-counts, with the settings of the function's own queue.
 export function rowOf({ queue, ...counts }) {
   if (!queue) return { ...emptyRow(counts.name), ...counts }
-  const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order, kind, plans } = queue
+  const {
+    max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order, kind, plans,
+  } = queue
   const { claimable, claimable_since: since, snoozed_until: snoozedUntil } = queue
-  return { ...counts, maxRunning, rate, nextAt, oldest, claimable, since, paused, order, kind, plans, snoozedUntil } // undefined: no limit
+  // A limit that is not set is undefined.
+  return { ...counts, maxRunning, rate, nextAt, oldest, claimable, since, paused, order, kind, plans, snoozedUntil }
 }
 
 // The most specific pattern that sets a field wins: the exact name, then the longest. -> { value, from }, or undefined

@@ -25,7 +25,8 @@ class Output extends HTMLElement {
 
   async follow(source) {
     source.isFollowing = true
-    for (let delay = MIN_DELAY_MS; this.isConnected && this.source === source && source.readVersion !== source.version;) {
+    for (let delay = MIN_DELAY_MS;
+      this.isConnected && this.source === source && source.readVersion !== source.version;) {
       const { version, isRunning } = source
       const events = document.hidden ? undefined : await this.next(source)
       if (this.source !== source) break
@@ -58,14 +59,17 @@ class Output extends HTMLElement {
     const box = this.querySelector('.output')
     const isAtEnd = !box || box.scrollHeight - box.scrollTop - box.clientHeight < 24
     const omitted = parts.size > MAX_STEPS && `the last ${MAX_STEPS} of ${exact(parts.size)} steps`
-    render(this, section('Output', [isRunning && 'live', omitted, isTruncated && 'the beginning is no longer kept'].filter(Boolean).join(', '), html`
-      <div class="output call" tabindex="0">${[...parts].slice(-MAX_STEPS).map(([step, { text, at, retries, isCut, isVoid }]) => html`
-        <p class="note">${[
-          step && titleOf(step, at, steps),
-          retries > 0 && `discarded the output of ${retries === 1 ? 'an earlier attempt' : `${retries} earlier attempts`}`,
-          isVoid && 'its result is not used',
-          isCut && 'only the end is shown',
-        ].filter(Boolean).join(' · ')}</p><pre>${text}</pre>`)}</div>`))
+    render(this, section('Output', [isRunning && 'live', omitted, isTruncated && 'the beginning is no longer kept']
+      .filter(Boolean).join(', '), html`
+      <div class="output call" tabindex="0">${[...parts].slice(-MAX_STEPS)
+        .map(([step, { text, at, retries, isCut, isVoid }]) => html`
+          <p class="note">${[
+            step && titleOf(step, at, steps),
+            retries > 0
+              && `discarded the output of ${retries === 1 ? 'an earlier attempt' : `${retries} earlier attempts`}`,
+            isVoid && 'its result is not used',
+            isCut && 'only the end is shown',
+          ].filter(Boolean).join(' · ')}</p><pre>${text}</pre>`)}</div>`))
     if (isAtEnd) this.querySelector('.output').scrollTop = this.querySelector('.output').scrollHeight
   }
 }
@@ -84,7 +88,9 @@ function add(parts, { type, at, step = '', value = null }) {
   if (type === 'truncated') parts.clear()
   if (type !== 'chunk') return
   const { text: before = '', retries = 0, isCut = false } = part ?? {}
-  const text = before + (typeof value === 'string' ? value : `${/[^\n]/.test(before.slice(-1)) ? '\n' : ''}${JSON.stringify(value)}\n`)
+  const text = before + (typeof value === 'string'
+    ? value
+    : `${/[^\n]/.test(before.slice(-1)) ? '\n' : ''}${JSON.stringify(value)}\n`)
   parts.set(step, { text: text.slice(-MAX_TEXT), at, retries, isCut: isCut || text.length > MAX_TEXT })
 }
 

@@ -22,9 +22,14 @@ const target = ({ kind, queue: name, error }) => {
 }
 
 function extent({ kind, tasks: n, since }) {
-  if (!n || ['schedule_overdue', 'tasks_expiring'].includes(kind)) return !!since && `, for ${formatDuration(now() - since)}`
-  if (['queue_backlog', 'queue_paused'].includes(kind)) return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`
-  return `: ${['no_worker', 'workers_stalled', 'no_progress'].includes(kind) ? waiting(n) : tasks(n)} since ${formatTime(since, now(), false)}`
+  if (!n || ['schedule_overdue', 'tasks_expiring'].includes(kind)) {
+    return !!since && `, for ${formatDuration(now() - since)}`
+  }
+  if (['queue_backlog', 'queue_paused'].includes(kind)) {
+    return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`
+  }
+  return `: ${['no_worker', 'workers_stalled', 'no_progress'].includes(kind) ? waiting(n) : tasks(n)} since ${
+    formatTime(since, now(), false)}`
 }
 
 // A command that selects tasks by their error would repeat the error. The dashboard has buttons for the same actions.

@@ -55,7 +55,8 @@ class Progress extends HTMLElement {
   show() {
     render(this, html`
       <p>${this.text}</p>
-      ${(this.isOver || this.canStop) && html`<button class="bare stop" type="button">${this.isOver ? 'Close' : 'Stop'}</button>`}
+      ${(this.isOver || this.canStop)
+        && html`<button class="bare stop" type="button">${this.isOver ? 'Close' : 'Stop'}</button>`}
       ${this.total > 1 && html`
         <svg width="100%" height="4" aria-hidden="true">
           <rect class="base" width="100%" height="4"/>

@@ -11,7 +11,8 @@ export function reauthenticate(token, channelName) {
         <h2 id="ended">Your session has expired</h2>
         <p class="note">Sign in again in another tab. This page keeps your input and then continues.</p>
       </div>
-      <p class="actions"><a class="button primary" href="sign-in.html?for=${channelName}" target="_blank">Sign in again</a></p>
+      <p class="actions"><a class="button primary"
+        href="sign-in.html?for=${channelName}" target="_blank">Sign in again</a></p>
     </form>`)
   document.body.append(dialog)
   dialog.showModal()

@@ -11,7 +11,10 @@ export const PAGES = [
 ].map(([name, title, key, page = `${name}.html`]) => ({ name, title, key, page }))
 
 // The other pages, and their parent menu items.
-const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', record: 'history', schedule: 'schedules', token: '' }
+const PARENTS = {
+  queue: 'queues', task: 'queues', events: 'queues', error: 'failed',
+  record: 'history', schedule: 'schedules', token: '',
+}
 
 // The page for a URL; undefined for the sign-in page, which has no sidebar.
 export function pageOf({ pathname }) {

@@ -21,7 +21,8 @@ export const isOverdue = ({ paused, isHeld, due }) => !paused && !isHeld && now(
 // Adds `isHeld`: whether a pause of the app's queue of schedules holds the schedule back.
 export async function withHolds(schedules) {
   const { settings } = await read('/v1/settings')
-  return schedules.map((each) => ({ ...each, isHeld: !!settingOf(schedulesQueue(each.queue), 'paused', settings)?.value }))
+  return schedules.map((each) =>
+    ({ ...each, isHeld: !!settingOf(schedulesQueue(each.queue), 'paused', settings)?.value }))
 }
 
 export function nextRun(each) {
@@ -37,9 +38,13 @@ export const scheduleLink = (queue, { schedule: key, scheduled_at: at }) => !!at
 // A button for the page's method `act`, which gets [verb, queue, key] as JSON.
 export function actionButton(verb, { queue, key }, kind) {
   const all = schedulesQueue(queue)
-  const needs = { trigger: `insert:${queue}`, pause: `change:${all}`, resume: `change:${all} insert:${queue}`, delete: `delete:${all}` }
+  const needs = {
+    trigger: `insert:${queue}`, pause: `change:${all}`,
+    resume: `change:${all} insert:${queue}`, delete: `delete:${all}`,
+  }
   const requires = needs[verb] + (key || verb === 'trigger' ? '' : ` change:${appOf(queue)}/raftq-functions`)
-  return button('act', verb[0].toUpperCase() + verb.slice(1), { kind, requires, value: JSON.stringify([verb, queue, key]) })
+  return button('act', verb[0].toUpperCase() + verb.slice(1),
+    { kind, requires, value: JSON.stringify([verb, queue, key]) })
 }
 
 export const commandOf = (verb, queue, key) => line(`raftq schedules ${verb === 'delete' ? 'rm' : verb}`, [queue, key])

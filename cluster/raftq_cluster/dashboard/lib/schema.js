@@ -27,7 +27,8 @@ export function exampleOf(exact = null) {
     left -= 1
     if (!schema || depth > MAX_DEPTH || left < 0) return null
     const inner = (part) => example(part, depth + 1)
-    const given = [schema.default, schema.const, ...listOf(schema.examples), ...listOf(schema.enum)].find((it) => it !== undefined)
+    const given = [schema.default, schema.const, ...listOf(schema.examples), ...listOf(schema.enum)]
+      .find((it) => it !== undefined)
     if (given !== undefined) return given
     if (schema.$ref) return inner(root.$defs?.[String(schema.$ref).split('/').at(-1)])
     const options = listOf(schema.anyOf ?? schema.oneOf ?? schema.allOf)
@@ -35,10 +36,13 @@ export function exampleOf(exact = null) {
     switch ([schema.type].flat()[0]) {
       case 'boolean': return true
       case 'integer': case 'number': return numberOf(schema)
-      case 'string': return Object.hasOwn(FORMATS, schema.format) ? FORMATS[schema.format]() : 'x'.repeat(lengthOf(schema.minLength, 100))
+      case 'string': return Object.hasOwn(FORMATS, schema.format)
+        ? FORMATS[schema.format]()
+        : 'x'.repeat(lengthOf(schema.minLength, 100))
       case 'array': return (listOf(schema.prefixItems).length ? schema.prefixItems
         : Array(lengthOf(schema.minItems, MAX_ITEMS)).fill(schema.items)).map(inner)
-      case 'object': return Object.fromEntries(Object.entries(schema.properties ?? {}).map(([name, part]) => [name, inner(part)]))
+      case 'object':
+        return Object.fromEntries(Object.entries(schema.properties ?? {}).map(([name, part]) => [name, inner(part)]))
       default: return null
     }
   }

@@ -29,7 +29,8 @@ const link = ({ name, title, page }, here, badge) => html`
 
 const connectionStatus = (isOnline, identity) => html`
   <p class="state ${isOnline ? 'healthy' : 'warning'}">
-    ${icon(isOnline ? 'healthy' : 'warning')}${isOnline ? 'Connected to' : 'Cannot reach'} ${node.id || location.host}</p>
+    ${icon(isOnline ? 'healthy' : 'warning')}${
+      isOnline ? 'Connected to' : 'Cannot reach'} ${node.id || location.host}</p>
   ${identity && html`<p><a href="token.html">${identity.name || 'Authentication off'}</a>${
     !canReadAll() && `can read ${readable().join(', ') || 'no queues'}`}</p>`}`
 

@@ -16,7 +16,8 @@ export const WORK = ['ran', 'running', 'failed', 'stopped', 'undo']
 const RAN = { open: 'running', done: 'ran', failed: 'failed', cancelled: 'stopped' }
 const bar = (kind, start, end) => ({ kind, start, end: end || undefined })
 
-const isSnoozed = ({ state, retry_at: due, retries = [] }) => state === 'open' && due > now() && due !== retries.at(-1)?.retry_at
+const isSnoozed = ({ state, retry_at: due, retries = [] }) =>
+  state === 'open' && due > now() && due !== retries.at(-1)?.retry_at
 
 function barsOf(step) {
   const { state, started, began, ended, retries = [], undoes, child_state: childState } = step
@@ -38,7 +39,9 @@ function barsOf(step) {
 function noteOf(step, steps) {
   const { retries = [], attempts = retries.length + 1 } = step
   if (step.error) return headlineOf(step.error)
-  if (isSnoozed(step)) return `snoozed until ${formatTime(step.retry_at, now())}${step.reason ? ` (${step.reason})` : ''}`
+  if (isSnoozed(step)) {
+    return `snoozed until ${formatTime(step.retry_at, now())}${step.reason ? ` (${step.reason})` : ''}`
+  }
   if (step.reason && step.child_state) return `${step.child_state}: ${step.reason}`
   if (step.state === 'open' && retries.length) return `attempt ${attempts - 1}: ${retries.at(-1).error}`
   return [
@@ -54,7 +57,8 @@ function noteOf(step, steps) {
 const stepRow = (step, steps) => ({
   id: `step ${step.number}`,
   name: shortName(nameOf(step)),
-  mark: isEnqueued(step) ? 'scheduled' : markOf(step.state, step.child_state || (isSnoozed(step) && 'scheduled') || (step.retries?.length ? 'retrying' : 'running')),
+  mark: isEnqueued(step) ? 'scheduled' : markOf(step.state,
+    step.child_state || (isSnoozed(step) && 'scheduled') || (step.retries?.length ? 'retrying' : 'running')),
   note: noteOf(step, steps),
   started: step.started,
   began: step.began,
@@ -99,7 +103,10 @@ function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
     started,
     ended,
     bars: [bar('wait', started, ended)],
-    signals: arrived.map((signal) => ({ ...signal, title: `${signal.name} from ${personOf(signal)}${signal.state === 'consumed' ? '' : `, ${signal.state}`}` })),
+    signals: arrived.map((signal) => ({
+      ...signal,
+      title: `${signal.name} from ${personOf(signal)}${signal.state === 'consumed' ? '' : `, ${signal.state}`}`,
+    })),
   }
 }
 
@@ -113,13 +120,16 @@ function mapRow({ number, name, items, started, ended, open, done, failed, cance
   const slow = children.find(({ step }) => step.number === slowest)
   const waiting = children.findIndex(({ step }) => step.reason)
   const counts = [
-    `${exact(done ?? 0)} of ${exact(items)} done`, failed && `${exact(failed)} failed`, cancelled && `${exact(cancelled)} cancelled`,
+    `${exact(done ?? 0)} of ${exact(items)} done`,
+    failed && `${exact(failed)} failed`, cancelled && `${exact(cancelled)} cancelled`,
   ].filter(Boolean).join(', ')
   return {
     id: `map ${number}`,
     name: `${shortName(name)} × ${exact(items)}`,
     mark: (open && 'running') || (failed && 'failed') || (cancelled && 'cancelled') || 'finished',
-    note: waiting >= 0 ? `${counts}\n#${waiting + 1}: ${children[waiting].step.reason}` : `${counts}${slow ? `\nslowest: #${children.indexOf(slow) + 1}, ${formatElapsed(runTime(slow))}` : ''}`,
+    note: waiting >= 0
+      ? `${counts}\n#${waiting + 1}: ${children[waiting].step.reason}`
+      : `${counts}${slow ? `\nslowest: #${children.indexOf(slow) + 1}, ${formatElapsed(runTime(slow))}` : ''}`,
     started,
     ended,
     bars: [],
@@ -132,7 +142,8 @@ function mapRow({ number, name, items, started, ended, open, done, failed, cance
 const isShown = ({ map, purpose, state }) => !map && purpose !== 'signal' && (purpose !== 'timeout' || state === 'done')
 
 // The newest `limit` rows, oldest first, and the number of the others.
-// -> { rows: [{ id, name, mark, note, started, ended, bars }], earlier }. A row also has a step, signals, or a map's children.
+// -> { rows: [{ id, name, mark, note, started, ended, bars }], earlier }.
+// A row also has a step, signals, or a map's children.
 export function timelineRows({ steps: unnumbered = [], maps = [], signal_waits: waits = [], signals = [] }, limit) {
   const steps = unnumbered.map((step, n) => ({ ...step, number: n + 1 }))
   const all = [ // a row searches all steps or signals, so only those that are shown are built
@@ -153,7 +164,8 @@ export function namedSteps(steps, numbers) {
     if (runs.at(-1)?.name === name) runs.at(-1).count += 1
     else runs.push({ number, name, count: 1 })
   }
-  const names = runs.slice(0, MAX_NAMED).map(({ number, name, count }) => `${number}. ${name}${count > 1 ? ` × ${count}` : ''}`)
+  const names = runs.slice(0, MAX_NAMED)
+    .map(({ number, name, count }) => `${number}. ${name}${count > 1 ? ` × ${count}` : ''}`)
   const more = runs.slice(MAX_NAMED).reduce((total, { count }) => total + count, 0)
   return `${names.join(', ')}${more ? ` and ${more} more` : ''}`
 }
@@ -161,5 +173,7 @@ export function namedSteps(steps, numbers) {
 // What running a workflow again means, on every page.
 export function repeatedStepsMessage(steps, first) {
   const numbers = steps.map((_, n) => n + 1).slice(first - 1).filter((number) => !steps[number - 1].undoes)
-  return numbers.length ? `These steps run again, with new idempotency keys: ${namedSteps(steps, numbers)}.` : 'No step runs again.'
+  return numbers.length
+    ? `These steps run again, with new idempotency keys: ${namedSteps(steps, numbers)}.`
+    : 'No step runs again.'
 }

@@ -38,7 +38,8 @@ export function timeScale(from, to, busy) {
   }).filter(({ width }) => width > 0)
   const x = (time) => {
     const segment = segments.find(({ end }) => time <= end) ?? segments.at(-1)
-    return segment.left + segment.width * Math.max(0, Math.min(1, (time - segment.start) / (segment.end - segment.start)))
+    return segment.left
+      + segment.width * Math.max(0, Math.min(1, (time - segment.start) / (segment.end - segment.start)))
   }
   return { x, segments }
 }

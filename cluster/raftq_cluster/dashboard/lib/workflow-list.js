@@ -38,28 +38,33 @@ const textOf = (value) => (typeof value === 'string' ? value : JSON.stringify(va
 
 // The whole progress, which may be a draft to approve. An object has one line per field.
 export function progressOf({ progress = null }) {
-  const fields = argumentsOf(progress)?.map(([name, value]) => html`<p><span class="none">${name}:</span> ${textOf(value)}</p>`)
+  const fields = argumentsOf(progress)
+    ?.map(([name, value]) => html`<p><span class="none">${name}:</span> ${textOf(value)}</p>`)
   return progress !== null && html`<div class="reported" tabindex="0">${fields ?? textOf(progress)}</div>`
 }
 
 const MAX_LINE = 300 // characters
 
 const progressLine = ({ progress = null }) => progress !== null
-  && (argumentsOf(progress)?.map(([name, value]) => `${name}: ${textOf(value)}`).join(', ') ?? textOf(progress)).slice(0, MAX_LINE)
+  && (argumentsOf(progress)?.map(([name, value]) => `${name}: ${textOf(value)}`).join(', ') ?? textOf(progress))
+    .slice(0, MAX_LINE)
 
 const workflowCell = (workflow) => html`
   <td class="name"><a class="row-link" href="${workflowPage(workflow)}">${queueName(workflow.workflow)}</a>
-    <p class="note"><span class="id">${workflow.key || workflow.id}</span>${workflow.group && `, group ${workflow.group}`}</p></td>`
+    <p class="note"><span class="id">${workflow.key || workflow.id}</span>${
+      workflow.group && `, group ${workflow.group}`}</p></td>`
 
 const COLUMNS = [['Workflow'], ['Status'], ['Arguments', 'wide optional'], ['Started', 'n'], ['Duration', 'n wide']]
 
 // `buttonsOf` returns the buttons of a workflow that waits for a signal.
-export const workflowTable = (workflows, buttonsOf) => table('workflows cards', COLUMNS, workflows.map((workflow) => html`
+export const workflowTable = (workflows, buttonsOf) =>
+  table('workflows cards', COLUMNS, workflows.map((workflow) => html`
   <tr>
     ${workflowCell(workflow)}
     <td class="fill">${statusOf(workflow)}
       ${!workflow.ended && progressLine(workflow) && html`<p class="note">${progressLine(workflow)}</p>`}
-      ${buttonsOf && workflow.waits?.signals?.length > 0 && html`<div class="actions above">${buttonsOf(workflow)}</div>`}</td>
+      ${buttonsOf && workflow.waits?.signals?.length > 0
+        && html`<div class="actions above">${buttonsOf(workflow)}</div>`}</td>
     <td class="wide optional clip arguments"><code>${argumentsPreview(workflow)}</code></td>
     <td class="n corner">${formatTime(workflow.created, now())}</td>
     <td class="n wide ${!workflow.ended && 'none'}">${formatElapsed((workflow.ended || now()) - workflow.created)}</td>

@@ -44,10 +44,14 @@ export function workflowActions(workflow, task) {
   const isDeadEnd = workflow.state === 'failed' && !task.cancelled && !!workflow.requeue_refusal
   const again = workflow.successor
     ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
-    : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
+    : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0)
+      && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
   if (task.queue === workflow.workflow) {
     const retry = workflow.state === 'retrying' && button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires })
-    return [retry, signalButtons(workflow, retry ? '' : 'primary'), workflow.waits?.problem?.code === 'code_changed' && again, cancel]
+    return [
+      retry, signalButtons(workflow, retry ? '' : 'primary'),
+      workflow.waits?.problem?.code === 'code_changed' && again, cancel,
+    ]
   }
   if (workflow.state !== 'failed' || task.cancelled) {
     return [again, button('delete', 'Delete', { kind: 'danger', requires: `delete:${task.queue}` })]
@@ -92,7 +96,9 @@ export async function fork({ id, key, steps = [], fork_step: suggested = 0, fork
   const form = await openDialog({
     title: `Fork ${key || id}?`,
     message: (values) => `A new workflow takes over its key and its pending compensations, and starts at once. ${
-      stepOf(values) && steps.length ? `${repeatedStepsMessage(steps, stepOf(values))} Signals that it has read since must be sent again.` : ''}`,
+      stepOf(values) && steps.length
+        ? `${repeatedStepsMessage(steps, stepOf(values))} Signals that it has read since must be sent again.`
+        : ''}`,
     fields: html`<label class="field">From step<select name="step" required>
       ${(!suggested || needsStep) && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
       <option value="${number}" ${number === suggested && !needsStep && html`selected`}>${name(number)}</option>`)}

@@ -148,8 +148,8 @@ class Cluster extends Page {
   async verify() {
     const form = await openDialog({
       title: 'Verify replicas',
-      message: `Each node hashes its state at the same log index while it keeps serving. This takes seconds for a million
-        tasks. A node that has diverged shuts down.`,
+      message: `Each node hashes its state at the same log index while it keeps serving. This takes seconds for
+        a million tasks. A node that has diverged shuts down.`,
       commands: () => ['raftq cluster verify'],
       submit: 'Verify',
     })

@@ -45,7 +45,8 @@ class ErrorPage extends Page {
     const [queue, error] = [this.params.get('queue'), this.params.get('error')]
     const why = await read('/v1/failure', { queue, error, group: this.group })
     const { failure: group } = why
-    if (group.error !== error) throw new ApiError({ code: 'task_not_found' }) // a different error matched as a substring
+    // A different error matched as a substring.
+    if (group.error !== error) throw new ApiError({ code: 'task_not_found' })
     const { tasks: found } = await read('/v1/tasks', { queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
     const list = found.filter(belongsTo(group)) // one may have been requeued meanwhile
     const [newest] = list.sort((a, b) => b.modified - a.modified)
@@ -66,11 +67,14 @@ class ErrorPage extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="${failedPage({ group: this.group })}">Failed</a>`,
         title: type,
-        message: html`<b>${tasks(group.tasks)}${inGroup(this.group)}${group.first && ` since ${formatTime(group.first, now())}`}</b>${
+        message: html`<b>${tasks(group.tasks)}${inGroup(this.group)}${
+          group.first && ` since ${formatTime(group.first, now())}`}</b>${
           group.last && `, most recently ${ago(group.last, now())}`}${message && message !== '…' && `: ${message}`}`,
         // No filter selects only the tasks without an error message.
         actions: group.error ? [
-          button('requeue', `Requeue ${exact(group.tasks)}`, { key: 'r', kind: 'primary', requires: requeuePermissions(group) }),
+          button('requeue', `Requeue ${exact(group.tasks)}`, {
+            key: 'r', kind: 'primary', requires: requeuePermissions(group),
+          }),
           button('move', 'Move', { requires: deletePermissions(group) }),
           button('delete', 'Delete', { kind: 'danger', requires: deletePermissions(group) }),
         ] : html`<a class="button" href="${queuePage(group.origin, 'failed', this.group)}">View queue</a>`,
@@ -78,7 +82,8 @@ class ErrorPage extends Page {
       <div class="two">
         <div>
           <rq-traceback></rq-traceback>
-          ${logsSection(attempts && lastLogged(attempts), list[0]?.kind, list[0]?.kind === 'workflow' && list[0], 'of the newest task')}
+          ${logsSection(attempts && lastLogged(attempts), list[0]?.kind,
+            list[0]?.kind === 'workflow' && list[0], 'of the newest task')}
           ${section('Tasks', 'newest first', html`
             ${table('tasks', [['Task', 'sr-only'], ['Value', 'sr-only'], ['Failed', 'sr-only']], list.map(row))}
             <p class="note foot">${list.length} of ${exact(group.tasks)}. Open a task to see its history, or to

@@ -68,7 +68,8 @@ class Events extends Page {
     const [newest] = events
     return html`
       ${pageHeader({
-        breadcrumb: html`<a href="queues.html">Queues</a>${queue && html`<span>/</span><a href="${queuePage(queue)}">${queue}</a>`}`,
+        breadcrumb: html`<a href="queues.html">Queues</a>${queue
+          && html`<span>/</span><a href="${queuePage(queue)}">${queue}</a>`}`,
         title: this.isPaused ? 'Events (paused)' : 'Live events',
         message: !newest ? 'No events yet.'
           : this.isTruncated ? 'The event rate is too high to show every event.' : 'Newest first.',

@@ -12,7 +12,8 @@ const NEW_MS = 3_600_000
 const MAX_ROWS = 50
 
 const since = (at) => (dayOf(at, now()) === 'today' ? clock(at, false) : dayOf(at, now()))
-const pageOf = ({ queue, origin, error, group }) => (queue ? errorPage(queue, error, group) : queuePage(origin, 'failed', group))
+const pageOf = ({ queue, origin, error, group }) =>
+  (queue ? errorPage(queue, error, group) : queuePage(origin, 'failed', group))
 const idOf = ({ queue, error }) => `${queue} ${error}`
 
 const all = html`<input type="checkbox" class="all" aria-label="Select all errors">`
@@ -48,17 +49,24 @@ const retryingRow = (group) => {
         ${where(group)}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
-      <td class="n above">${group.queue && button('requeueRetrying', 'Requeue', { requires: `change:${group.origin}`, value: idOf(group) })}</td>
+      <td class="n above">${group.queue && button('requeueRetrying', 'Requeue',
+        { requires: `change:${group.origin}`, value: idOf(group) })}</td>
     </tr>`
 }
 const retryingSection = (groups) => groups.length > 0 && section('Retrying', tasks(sum(groups)), html`
-  ${table('groups', [['Error'], ['Last seen', 'n wide'], ['Tasks', 'n'], ['Actions', 'sr-only']], groups.slice(0, MAX_ROWS).map(retryingRow))}`)
+  ${table('groups', [['Error'], ['Last seen', 'n wide'], ['Tasks', 'n'], ['Actions', 'sr-only']],
+    groups.slice(0, MAX_ROWS).map(retryingRow))}`)
 
 function summary(groups, group) {
-  if (!groups.length) return `No tasks are dead-lettered${inGroup(group)}. Those that fail permanently are listed here by error.`
+  if (!groups.length) {
+    return `No tasks are dead-lettered${inGroup(group)}. Those that fail permanently are listed here by error.`
+  }
   const [{ first }] = groups
-  const [errors, worst] = groups.length === 1 ? ['1 error', 'It'] : [`${exact(groups.length)} distinct errors`, 'The most frequent']
-  return html`<b>${groups.length === MAX_GROUPS && 'At least '}${tasks(sum(groups))} dead-lettered${inGroup(group)}</b>, ${errors}.
+  const [errors, worst] = groups.length === 1
+    ? ['1 error', 'It']
+    : [`${exact(groups.length)} distinct errors`, 'The most frequent']
+  return html`<b>${groups.length === MAX_GROUPS && 'At least '}${
+    tasks(sum(groups))} dead-lettered${inGroup(group)}</b>, ${errors}.
     ${now() - first < NEW_MS && `${worst} is new since ${clock(first, false)}.`}`
 }
 
@@ -89,7 +97,9 @@ class Failed extends Page {
 
   view({ groups, retried }) {
     const header = pageHeader({ title: 'Failed tasks', message: summary(groups, this.group) })
-    if (!groups.length) return html`${header}${(this.group || retried.length > 0) && groupFilter(this.group)}${retryingSection(retried)}`
+    if (!groups.length) {
+      return html`${header}${(this.group || retried.length > 0) && groupFilter(this.group)}${retryingSection(retried)}`
+    }
     const shown = groups.filter((group) => idOf(group).toLowerCase().includes(this.query))
     const { selected } = this
     const requires = (of) => selected.map(of).join(' ')

@@ -30,7 +30,8 @@ const row = (record) => html`
       ${record.group && html`<p class="note">group <span class="id">${record.group}</span></p>`}
       <p class="note under">${valuePreview(record).slice(0, 60)}</p></td>
     <td>${stateMark(record)}</td>
-    <td class="wide fill clip"><code>${record.value !== undefined || record.value_b64 ? valuePreview(record) : ''}</code>
+    <td class="wide fill clip"><code>${
+      record.value !== undefined || record.value_b64 ? valuePreview(record) : ''}</code>
       ${record.error && html`<p class="note">${headlineOf(record.error)}</p>`}</td>
     <td class="n wide">${durationOf(record)}</td>
   </tr>`
@@ -48,14 +49,17 @@ const form = (filters, paths) => searchForm(html`
   <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
   <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>`)
 
-const FLAGS = { text: '--text', group: '--group', key: '--task-key', state: '--state', since: '--since', until: '--until' }
+const FLAGS = {
+  text: '--text', group: '--group', key: '--task-key', state: '--state', since: '--since', until: '--until',
+}
 
 const commandOf = (filters) => line('raftq history', filters.path ? [filters.path] : [],
   Object.entries(FLAGS).filter(([name]) => filters[name])
     .map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
 
 class History extends Page {
-  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name)).map((name) => [name, this.params.get(name)]))
+  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
+    .map((name) => [name, this.params.get(name)]))
   cursor = this.params.get('cursor') ?? undefined
 
   connectedCallback() {
@@ -87,7 +91,8 @@ class History extends Page {
       hasCharts && this.loadCharts(this.filters.path, since ?? now() - retention, until ?? now()),
       key ? workflowsByKey(key, MAX_ROWS) : [],
     ])
-    const configured = recorded.map(({ pattern }) => pattern.replace(/\/\*$/, '')).filter((path) => path && !path.endsWith('*'))
+    const configured = recorded.map(({ pattern }) => pattern.replace(/\/\*$/, ''))
+      .filter((path) => path && !path.endsWith('*'))
     const paths = new Set([...configured, ...page.records.map((record) => record.queue)])
     const live = byKey.filter(({ ended, group }) => !ended && (!this.group || group === this.group))
     return { ...page, charts, paths: [...paths], live }
@@ -96,7 +101,8 @@ class History extends Page {
   // Chooses the period by the time that has records, so that a young history still has fine bars.
   async loadCharts(path, since, until) {
     const load = async (hours) =>
-      (await get('/v1/history/stats', { path, since: Math.max(0, since), hours })).periods.filter(({ at }) => at < until)
+      (await get('/v1/history/stats', { path, since: Math.max(0, since), hours }))
+        .periods.filter(({ at }) => at < until)
     const coarse = hoursFor(until - since)
     const periods = await load(coarse)
     const hours = Math.min(coarse, hoursFor(until - (periods[0]?.at ?? since)))
@@ -108,7 +114,9 @@ class History extends Page {
     const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
     return html`
       ${pageHeader({
-        title: isFiltered ? `${found} found${live.length ? `, and ${exact(live.length)} in progress` : ''}` : 'Job history',
+        title: isFiltered
+          ? `${found} found${live.length ? `, and ${exact(live.length)} in progress` : ''}`
+          : 'Job history',
         message: html`Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
           <a href="workflows.html">Workflows</a>.`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
@@ -118,7 +126,8 @@ class History extends Page {
         ${live.length > 0 && section('Workflows in progress with this key', '', workflowTable(live))}</div>
       ${records.length ? table('records', COLUMNS, records.map(row)) : !live.length && this.nothing(isFiltered, next)}
       <div class="foot commands">
-        ${next && html`<p><a class="button" href="${historyPage({ ...this.filters, cursor: next })}">Older jobs</a></p>`}
+        ${next
+          && html`<p><a class="button" href="${historyPage({ ...this.filters, cursor: next })}">Older jobs</a></p>`}
         <rq-command line="${commandOf(this.filters)}"></rq-command>
       </div>`
   }

@@ -34,9 +34,12 @@ const queueRow = (trends) => (each, n) => html`
   </tr>`
 
 const scheduleRow = (each) => html`
-  <tr><td class="fill clip"><a class="row-link" href="${schedulePage(each)}">${nameOf(each)}</a></td><td class="n">${nextRun(each)}</td></tr>`
+  <tr><td class="fill clip"><a class="row-link"
+    href="${schedulePage(each)}">${nameOf(each)}</a></td><td class="n">${nextRun(each)}</td></tr>`
 
-const COLUMNS = [['Queue'], ['Waiting', 'n'], ['Latency', 'n wide'], ['Throughput (1 h)', 'wide'], ['Dead-lettered', 'n']]
+const COLUMNS = [
+  ['Queue'], ['Waiting', 'n'], ['Latency', 'n wide'], ['Throughput (1 h)', 'wide'], ['Dead-lettered', 'n'],
+]
 
 // Only recent errors count as problems. Older ones are mentioned if there is nothing else.
 function headline(problems, failed, isCritical) {
@@ -57,7 +60,8 @@ class Overview extends Page {
 
   // Cached, so that the rows do not keep reordering.
   trends = cached(() => {
-    this.busiest = this.list.filter(({ name }) => !isSchedules(name)).sort((a, b) => b.waiting - a.waiting).slice(0, BUSIEST)
+    this.busiest = this.list.filter(({ name }) => !isSchedules(name))
+      .sort((a, b) => b.waiting - a.waiting).slice(0, BUSIEST)
     return Promise.all(this.busiest.map(({ name }) => seriesOf(name)))
   }, TRENDS_MS)
 
@@ -80,7 +84,8 @@ class Overview extends Page {
         title: headline(problems.filter(({ severity }) => severity !== 'note').length, failed, isCritical),
         message: html`${claimable
           ? html`${waiting(claimable)}, latency <b>${formatDuration(now() - since)}</b>.`
-          : !isCritical && (ready ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.')} ${faultTolerance(cluster, problems)}
+          : !isCritical && (ready ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.')} ${
+            faultTolerance(cluster, problems)}
           ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,
       })}
       ${problemList(problems.slice(0, this.isExpanded ? undefined : PROBLEMS_SHOWN))}

@@ -98,14 +98,18 @@ async function reasonIn(queue) {
 const row = (cells, isFailed) => (task) => html`
   <tr>
     <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
-      ${['key', 'group'].map((name) => task[name] && html`<p class="note">${name} <span class="id">${task[name]}</span></p>`)}
+      ${['key', 'group']
+        .map((name) => task[name] && html`<p class="note">${name} <span class="id">${task[name]}</span></p>`)}
       <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
     <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
       task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
     ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
   </tr>`
 
-const FORMATTERS = { duration: formatDuration, retention: (ms) => (ms ? formatDuration(ms) : 'off'), count: exact, switch: (is) => (is ? 'yes' : 'no') }
+const FORMATTERS = {
+  duration: formatDuration, retention: (ms) => (ms ? formatDuration(ms) : 'off'),
+  count: exact, switch: (is) => (is ? 'yes' : 'no'),
+}
 
 const PERCENTILES = ['p50', 'p95', 'p99']
 const timings = ({ waited_ms: waited, ran_ms: ran, mean_batch_size: batchSize }) => html`
@@ -113,8 +117,10 @@ const timings = ({ waited_ms: waited, ran_ms: ran, mean_batch_size: batchSize })
     <header><h2>Timings</h2><span class="note">last hour</span></header>
     ${table('plain', [['Tasks', 'sr-only'], ...PERCENTILES.map((title) => [title, 'n'])],
       [['Wait time', waited], ['Run time', ran]].map(([what, times]) => times && html`
-        <tr><td class="none">${what}</td>${PERCENTILES.map((name) => html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
-    ${batchSize && html`<p class="note foot">Mean batch size: <b>${exact(batchSize)}</b>. Filling counts as wait time.</p>`}
+        <tr><td class="none">${what}</td>${PERCENTILES.map((name) =>
+          html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
+    ${batchSize
+      && html`<p class="note foot">Mean batch size: <b>${exact(batchSize)}</b>. Filling counts as wait time.</p>`}
   </section>`
 
 const planOf = ({ max_running: slots, rate }) => [slots && `${exact(slots)} running`, rate].filter(Boolean).join(', ')
@@ -128,8 +134,10 @@ const topGroups = (groups, { name: queue, plans }) => html`
           <td class="n">${count(ready)}</td><td class="n">${count(running)}</td><td class="n">${count(retrying)}</td>
           <td class="n">${oldest ? formatDuration(now() - oldest) : '–'}</td></tr>
         ${(planOf(plan) || reason) && html`<tr><td class="remarks" colspan="5">
-          ${planOf(plan) && html`<p class="note">Plan: ${planOf(plan)}</p>`}${reason && html`<p class="note">${reason}</p>`}</td></tr>`}`))}
-    ${plans > groups.filter(planOf).length && html`<p class="note foot">Groups with a plan: ${exact(plans)}. To see more:
+          ${planOf(plan) && html`<p class="note">Plan: ${planOf(plan)}</p>`}${
+            reason && html`<p class="note">${reason}</p>`}</td></tr>`}`))}
+    ${plans > groups.filter(planOf).length
+      && html`<p class="note foot">Groups with a plan: ${exact(plans)}. To see more:
       <code>${line('raftq jobs', [queue], '--by-group')}</code></p>`}
   </section>`
 
@@ -142,11 +150,14 @@ const settingsFor = (name) => SETTINGS.filter((each) => each.name !== 'retention
 
 // The arguments of `raftq queues` that save these settings.
 function setting(name, form) {
-  const args = SETTINGS.filter((each) => form.get(each.name)).map((each) => `${each.flag} ${shellQuote(form.get(each.name))}`)
+  const args = SETTINGS.filter((each) => form.get(each.name))
+    .map((each) => `${each.flag} ${shellQuote(form.get(each.name))}`)
   return line('set', [name], args.join(' ') || '--clear')
 }
 
-const PARSERS = { duration: parseDuration, retention: (text) => (text === 'off' ? 0 : parseDuration(text)), count: Number }
+const PARSERS = {
+  duration: parseDuration, retention: (text) => (text === 'off' ? 0 : parseDuration(text)), count: Number,
+}
 const settingValue = (form, { name: key, kind }) => (PARSERS[kind] ?? String)(form.get(key) || '0')
 
 class Queue extends Page {
@@ -178,7 +189,9 @@ class Queue extends Page {
       reasonIn(name),
       read('/v1/groups', { queue: name, limit: GROUPS }),
     ])
-    return { stats, tab, query, list, reason, groups, settings, series, durations: durations.queues[0], change: changes.at(-1) }
+    return {
+      stats, tab, query, list, reason, groups, settings, series, durations: durations.queues[0], change: changes.at(-1),
+    }
   }
 
   view({ stats, tab, query, list, reason, groups, settings, series, durations, change }) {
@@ -196,7 +209,9 @@ class Queue extends Page {
           tab === 'failed' && stats.failed > 0 &&
             button('requeue', group ? 'Requeue group' : `Requeue ${exact(stats.failed)}`,
               { key: 'r', kind: 'primary', requires: requeuePermissions(this.failures) }),
-          group && [button('pauseGroup', 'Pause group', { requires }), button('resumeGroup', 'Resume group', { requires })],
+          group && [
+            button('pauseGroup', 'Pause group', { requires }), button('resumeGroup', 'Resume group', { requires }),
+          ],
           !group && (stats.paused || stats.snoozedUntil
             ? button('resume', 'Resume', { key: 'p', requires })
             : button('pause', 'Pause', { key: 'p', requires })),
@@ -212,15 +227,23 @@ class Queue extends Page {
             <a href="${queuePage(name, each, group)}" ${each === tab && html`aria-current="true"`}>
               ${state(each, labelOf(each))} ${!group && html`<b>${count(stats[each])}</b>`}</a>`)}
           </nav>
-          <div>${(hasGroups || query || stats[tab] > ROWS) && groupFilter(group, tab !== 'suspended' && 'ID, key, value or error')}</div>
-          ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${inGroup(group)}${query && ` match “${query}”`}`, 'Select another state.') : html`
-            ${tab === 'suspended' ? workflowTable(list) : table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
-              ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
-            list.map(row(cells, tab === 'failed')))}
-            <p class="note foot">${group ? tasks(list.length) + inGroup(group) : `${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}`}${
+          <div>${(hasGroups || query || stats[tab] > ROWS)
+            && groupFilter(group, tab !== 'suspended' && 'ID, key, value or error')}</div>
+          ${list.length === 0
+            ? empty(`No ${labelOf(tab)} tasks${inGroup(group)}${query && ` match “${query}”`}`, 'Select another state.')
+            : html`
+            ${tab === 'suspended'
+              ? workflowTable(list)
+              : table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
+                ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
+                list.map(row(cells, tab === 'failed')))}
+            <p class="note foot">${group
+              ? tasks(list.length) + inGroup(group)
+              : `${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}`}${
               (query || group) && list.length === ROWS && '; more may match'}.
               ${tab === 'failed' && html`<a href="${failedPage({ group })}">Group by error</a>`}
-              ${stats.kind === 'workflow' && html`<a href="${workflowsPage({ workflow: name, group })}">Search its workflows</a>`}</p>`}
+              ${stats.kind === 'workflow'
+                && html`<a href="${workflowsPage({ workflow: name, group })}">Search its workflows</a>`}</p>`}
         </section>
         <aside class="section" aria-label="Timings and settings">
           ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
@@ -229,12 +252,15 @@ class Queue extends Page {
           <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {
             const found = settingOf(name, key, settings)
             return (found || key === 'order') && html`
-              <dt title="${effect}">${title}</dt><dd>${(FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'default'))}
+              <dt title="${effect}">${title}</dt><dd>${
+                (FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'default'))}
               ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
           })}</dl>
           ${change && html`<p class="note foot">${changed(change, name)}</p>`}
           <h3>CLI equivalent</h3>
-          <rq-command line="${group ? line('raftq jobs', [name], `--group ${shellQuote(group)}`) : line('raftq task list', [of(name).queue])}"></rq-command>
+          <rq-command line="${group
+            ? line('raftq jobs', [name], `--group ${shellQuote(group)}`)
+            : line('raftq task list', [of(name).queue])}"></rq-command>
         </aside>
       </div>`
   }
@@ -267,8 +293,8 @@ class Queue extends Page {
     const { name, data: { stats } } = this
     const form = await openDialog({
       title: `Pause ${name}?`,
-      message: `Running tasks (${exact(stats.running)}) can finish. Waiting tasks (${exact(stats.waiting)}) and new ones are not
-        claimed until the queue is resumed.`,
+      message: `Running tasks (${exact(stats.running)}) can finish. Waiting tasks (${exact(stats.waiting)}) and new ones
+        are not claimed until the queue is resumed.`,
       commands: () => [line('raftq queues pause', [name])],
       submit: 'Pause',
     })
@@ -290,7 +316,9 @@ class Queue extends Page {
     const form = await openDialog({
       title: 'Add task',
       message: `Inserts a task into ${name}.`,
-      fields: [valueField(example?.value ?? example?.arguments ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h')],
+      fields: [
+        valueField(example?.value ?? example?.arguments ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h'),
+      ],
       check: (values) => checkValue(values)
         || (Number.isNaN(parseDuration(values.get('delay') || '0')) && 'Delay: enter a duration such as 30s or 1h30m.'),
       commands: (values) => [put(values)],
@@ -307,8 +335,10 @@ class Queue extends Page {
   async editSettings() {
     const { name, data: { settings } } = this
     const own = settings.find(({ pattern }) => pattern === name) ?? {}
-    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch') // pausing has its own button, and code sets batch_per_group
-    const text = (value, key) => (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
+    // Pausing has its own button, and code sets batch_per_group.
+    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch')
+    const text = (value, key) =>
+      (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
     const form = await openDialog({
       title: `Settings for ${name}`,
       message: 'Empty fields inherit from a matching prefix, or use the default.',
@@ -317,7 +347,8 @@ class Queue extends Page {
           <option ${(own[key] ?? '') === option && html`selected`}>${option}</option>`)}
         </select></label>` : field(title, key, text(own[key], key), effect))),
       check: (values) => shown.filter((each) => Number.isNaN(settingValue(values, each)))
-        .map(({ title, kind }) => `${title}: enter ${kind === 'count' ? 'a number' : 'a duration such as 30s or 1h30m'}.`)[0],
+        .map(({ title, kind }) =>
+          `${title}: enter ${kind === 'count' ? 'a number' : 'a duration such as 30s or 1h30m'}.`)[0],
       commands: (values) => [`raftq queues ${setting(name, values)}`],
       submit: 'Save',
     })
@@ -339,7 +370,8 @@ function summary(stats, series, reason) {
   const latency = formatDuration(now() - stats.oldest)
   const waits = html`The oldest task has waited <b>${latency}</b>${reason ? html`: ${waitReason(reason)}` : '.'}`
   if (stats.claimable < stats.waiting) {
-    return html`Free workers could start <b>${count(stats.claimable)} of ${count(stats.waiting)}</b> waiting tasks. ${waits}`
+    return html`Free workers could start <b>${count(stats.claimable)} of ${
+      count(stats.waiting)}</b> waiting tasks. ${waits}`
   }
   const recent = (values) => values.slice(-60_000 / series.step).reduce((sum, n) => sum + n, 0)
   const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent)

@@ -39,7 +39,8 @@ const row = (ran) => (each) => html`
     ${number(each.waiting)}
     ${number(each.waiting || each.paused, 'wide', wait(each))}
     ${number(each.running, 'wide')}
-    ${number(ran.get(each.name), 'wide spare', ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
+    ${number(ran.get(each.name), 'wide spare',
+      ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
     ${number(each.suspended, 'wide optional')}
     ${number(each.scheduled, 'wide optional')}
     ${number(each.retrying, 'wide optional')}
@@ -83,7 +84,8 @@ class Queues extends Page {
   async found() {
     const list = await queues()
     if (!this.namePrefix || !queueList.isTruncated) return list
-    const { functions: others } = await read('/v1/job-counts', { prefix: this.namePrefix, sort: 'tasks', limit: MAX_ROWS })
+    const { functions: others } = await read('/v1/job-counts',
+      { prefix: this.namePrefix, sort: 'tasks', limit: MAX_ROWS })
     const names = new Set(list.map(({ name }) => name))
     return [...list, ...others.map(rowOf).filter(({ name }) => !names.has(name))]
   }
@@ -111,7 +113,9 @@ class Queues extends Page {
 
   get columns() {
     return COLUMNS.map(([title, kind, field]) => [
-      field ? html`<button class="sort" type="button" data-action="order" value="${field}">${title}${icon('down')}</button>` : title,
+      field
+        ? html`<button class="sort" type="button" data-action="order" value="${field}">${title}${icon('down')}</button>`
+        : title,
       kind,
       field === this.by && (field === 'name' || field === 'oldest' ? 'ascending' : 'descending'),
     ])
@@ -125,7 +129,9 @@ class Queues extends Page {
           ${formatDuration(now() - busiest.since)}.`
       : list.some((each) => each.waiting) ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.'
     return html`
-      ${pageHeader({ title: list.length === 1 ? '1 queue' : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`,
+      ${pageHeader({ title: list.length === 1
+        ? '1 queue'
+        : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`,
         message, actions: html`<a class="button" href="events.html">Events</a>` })}
       ${list.length === 0 ? gettingStarted : html`
         ${filter('Filter queues', 'Filter by name')}

@@ -46,7 +46,8 @@ function span({ started, ended }, record, kind) {
   const start = started || ended
   return html`<svg class="span" width="160" height="12" aria-hidden="true">
     <rect class="base" y="5" width="100%" height="2"/>
-    <rect class="${kind}" x="${share(start - record.created)}%" width="${Math.max(2, share(ended - start))}%" height="12" rx="2"/></svg>`
+    <rect class="${kind}" x="${share(start - record.created)}%"
+      width="${Math.max(2, share(ended - start))}%" height="12" rx="2"/></svg>`
 }
 
 const attemptsSection = (record, attempts) => attempts.length > 0 && section('Attempts', '', table('attempts',
@@ -56,7 +57,8 @@ const attemptsSection = (record, attempts) => attempts.length > 0 && section('At
       <td class="name fill">${state(MARKS[attempt.outcome] ?? attempt.outcome, attempt.outcome)}
         <p class="note">${whenAndWhere(attempt)}</p>
         ${attempt.error && html`<p><code>${headlineOf(attempt.error)}</code></p>`}</td>
-      <td class="wide">${span(attempt, record, ['failed', 'retried', 'expired'].includes(attempt.outcome) && 'bad')}</td>
+      <td class="wide">${span(attempt, record,
+        ['failed', 'retried', 'expired'].includes(attempt.outcome) && 'bad')}</td>
       <td class="n">${elapsed(attempt)}</td>
     </tr>`)))
 
@@ -114,7 +116,9 @@ class Record extends Page {
   view({ record, others }) {
     return html`
       ${pageHeader({
-        breadcrumb: record.is_workflow ? workflowBreadcrumb(record.queue) : html`<a href="${historyPage({})}">History</a><span>/</span>
+        breadcrumb: record.is_workflow
+          ? workflowBreadcrumb(record.queue)
+          : html`<a href="${historyPage({})}">History</a><span>/</span>
           <a href="${historyPage({ path: record.queue })}">${record.queue}</a>`,
         title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),

@@ -32,7 +32,8 @@ const definition = (each) => details({
   Group: each.group && html`<a href="${schedulesPage({ group: each.group })}">${each.group}</a>`,
   Jitter: duration(each.jitter_ms), Start: time(each.start), End: time(each.end),
   Overlap: each.overlap ? 'allowed' : 'not allowed',
-  Priority: each.priority, Expires: duration(each.expires_ms), Keep: duration(each.keep_ms), History: !each.history && 'off',
+  Priority: each.priority, Expires: duration(each.expires_ms),
+  Keep: duration(each.keep_ms), History: !each.history && 'off',
   'Set by': each.set_by, Created: time(each.created),
 })
 
@@ -49,17 +50,25 @@ class Schedule extends Page {
     const runs = [...each.runs.toReversed(), ...records]
     return html`
       ${pageHeader({
-        breadcrumb: html`<a href="schedules.html">Schedules</a><span>/</span><a href="${schedulesPage({ path: each.queue })}">${each.queue}</a>`,
+        breadcrumb: html`<a href="schedules.html">Schedules</a><span>/</span><a
+          href="${schedulesPage({ path: each.queue })}">${each.queue}</a>`,
         title: nameOf(each),
-        message: html`Runs ${isCron(each) && 'at '}${timesOf(each)}${isCron(each) && ` in ${each.timezone}`}. Next run: ${nextRun(each)}`,
-        actions: [actionButton('trigger', each), actionButton(each.paused ? 'resume' : 'pause', each), actionButton('delete', each, 'danger')],
+        message: html`Runs ${isCron(each) && 'at '}${timesOf(each)}${
+          isCron(each) && ` in ${each.timezone}`}. Next run: ${nextRun(each)}`,
+        actions: [
+          actionButton('trigger', each), actionButton(each.paused ? 'resume' : 'pause', each),
+          actionButton('delete', each, 'danger'),
+        ],
       })}
       <div class="notices gaps">${each.error && notice('warning', 'The due run is not enqueued yet', each.error)}</div>
       <div class="two job">
         <div>
-          ${section('Arguments', '', html`<pre class="call" tabindex="0">${JSON.stringify(each.arguments, null, 4)}</pre>`)}
+          ${section('Arguments', '',
+            html`<pre class="call" tabindex="0">${JSON.stringify(each.arguments, null, 4)}</pre>`)}
           ${section('Runs', records.length === MAX_RECORDS && 'the latest',
-            runs.length ? table('records', COLUMNS, runs.map(runRow)) : html`<p class="note">No run is unfinished or in the history.</p>`)}
+            runs.length
+              ? table('records', COLUMNS, runs.map(runRow))
+              : html`<p class="note">No run is unfinished or in the history.</p>`)}
         </div>
         <aside class="section" aria-label="Details">
           ${definition(each)}
@@ -74,8 +83,13 @@ class Schedule extends Page {
   async act({ value }) {
     const [verb, queue, key] = JSON.parse(value)
     if (verb !== 'delete') return act(verb, queue, key).then(() => this.refresh())
-    const message = key ? 'Runs that are already enqueued are kept.' : 'Its workers declare it again within a minute. Pause it, or remove it from the code.'
-    const dialog = { title: `Delete ${nameOf(this.address)}?`, message, commands: () => [commandOf(verb, queue, key)], submit: 'Delete', danger: true }
+    const message = key
+      ? 'Runs that are already enqueued are kept.'
+      : 'Its workers declare it again within a minute. Pause it, or remove it from the code.'
+    const dialog = {
+      title: `Delete ${nameOf(this.address)}?`, message, commands: () => [commandOf(verb, queue, key)],
+      submit: 'Delete', danger: true,
+    }
     if (await openDialog(dialog) && await act(verb, queue, key)) location.href = schedulesPage({})
   }
 }

@@ -11,13 +11,17 @@ import { runs, RUNS } from '../lib/sparklines.js'
 import { schedulePage, schedulesPage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
-const COLUMNS = [['Name'], ['Schedule', 'wide'], ['Arguments', 'wide'], ['Last run', 'wide'], [`Next run (${zone()})`, 'n'], ['Actions', 'wide sr-only']]
+const COLUMNS = [
+  ['Name'], ['Schedule', 'wide'], ['Arguments', 'wide'], ['Last run', 'wide'],
+  [`Next run (${zone()})`, 'n'], ['Actions', 'wide sr-only'],
+]
 const FILTERS = { path: 'App or function', group: 'Group', key: 'Key' }
 const MAX_RECORDS = 100 // of one function, in which the runs of its schedules are searched
 const EXAMPLE = '@app.job(schedule="0 3 * * *", timezone="Europe/Berlin")\ndef nightly_report() -> None: ...'
 
 const isFailing = ({ last }) => last?.state === 'failed' || (!!last?.err && !last.cancelled)
-const lastRun = ({ last }) => (isFailing({ last }) && last.state !== 'failed' ? state('failed', 'failing') : state(last.state))
+const lastRun = ({ last }) =>
+  (isFailing({ last }) && last.state !== 'failed' ? state('failed', 'failing') : state(last.state))
 
 const row = (each) => html`
   <tr>
@@ -30,10 +34,12 @@ const row = (each) => html`
     <td class="wide fill clip"><code>${valuePreview({ value: each.arguments })}</code>
       <p class="note">${each.error || (isFailing(each) && headlineOf(each.last.err ?? each.last.error ?? ''))}</p></td>
     <td class="wide">${each.last ? html`<a class="above" href="${taskPage(each.last.id)}">${lastRun(each)}</a>
-      <p role="img" aria-label="Last runs: ${each.records.map((record) => record.state).join(', ')}">${runs(each.records)}</p>`
+      <p role="img"
+        aria-label="Last runs: ${each.records.map((record) => record.state).join(', ')}">${runs(each.records)}</p>`
       : html`<span class="note">${each.last_job ? 'ended' : 'never'}</span>`}</td>
     <td class="n">${nextRun(each)}${each.due && html`<p class="note">${formatTime(each.due, now())}</p>`}</td>
-    <td class="n wide">${['trigger', each.paused ? 'resume' : 'pause'].map((verb) => actionButton(verb, each, 'bare above'))}</td>
+    <td class="n wide">${['trigger', each.paused ? 'resume' : 'pause']
+      .map((verb) => actionButton(verb, each, 'bare above'))}</td>
   </tr>`
 
 // Adds each schedule's ended runs among its function's latest records, and `last`: the task or the
@@ -46,14 +52,16 @@ async function withRuns(schedules, group) {
   return Promise.all(schedules.map(async (each) => {
     const { queue, key, last_job: id } = each
     const records = (await latest.get(queue)).filter((record) => record.queue === queue && record.schedule === key)
-    const last = tasks.find((task) => task.id === id) ?? records[0] ?? (id ? (await recordsOrNone({ queue, id }, 1))[0] : null)
+    const last = tasks.find((task) => task.id === id) ?? records[0]
+      ?? (id ? (await recordsOrNone({ queue, id }, 1))[0] : null)
     return { ...each, records: records.slice(0, RUNS), last }
   }))
 }
 
 function summary(all, isPart) {
   const counts = { overdue: isOverdue, failing: isFailing, paused: (each) => each.paused || each.isHeld }
-  const notes = Object.entries(counts).map(([what, test]) => all.some(test) && html`, <b>${all.filter(test).length} ${what}</b>`)
+  const notes = Object.entries(counts)
+    .map(([what, test]) => all.some(test) && html`, <b>${all.filter(test).length} ${what}</b>`)
   return html`${all.length} ${all.length === 1 ? 'schedule' : 'schedules'}${isPart && ' on this page'}${notes}.`
 }
 
@@ -63,12 +71,15 @@ class Schedules extends Page {
 
   connectedCallback() {
     super.connectedCallback()
-    this.addEventListener('submit', ({ target }) => { location.href = schedulesPage(Object.fromEntries(new FormData(target))) })
+    this.addEventListener('submit', ({ target }) => {
+      location.href = schedulesPage(Object.fromEntries(new FormData(target)))
+    })
   }
 
   async load() {
     const { schedules, next } = await get('/v1/schedules', { ...this.filters, cursor: this.cursor }, { isExact: true })
-    schedules.sort((a, b) => (`${a.queue} ${a.key}` < `${b.queue} ${b.key}` ? -1 : 1)) // by time, rows would move under the pointer
+    // Sort by name: if sorted by time, rows would move under the pointer.
+    schedules.sort((a, b) => (`${a.queue} ${a.key}` < `${b.queue} ${b.key}` ? -1 : 1))
     return { all: await withRuns(await withHolds(schedules), this.group), next }
   }
 
@@ -77,10 +88,13 @@ class Schedules extends Page {
     return html`
       ${pageHeader({ title: 'Schedules', message: summary(all, isPart) })}
       ${searchForm(Object.entries(FILTERS).map(([name, label]) => (name === 'group' ? groupField(this.group) : html`
-        <label class="field">${label}<input type="text" name="${name}" value="${this.filters[name]}" placeholder="all"></label>`)))}
+        <label class="field">${label}<input type="text" name="${name}"
+          value="${this.filters[name]}" placeholder="all"></label>`)))}
       ${all.length ? table('schedules', COLUMNS, all.map(row)) : !isPart && !Object.keys(this.filters).length
-        && empty('No schedules yet', 'Give a job a schedule, and start its worker.', html`<pre class="call">${EXAMPLE}</pre>`)}
-      ${next && html`<p class="foot"><a class="button" href="${schedulesPage({ ...this.filters, cursor: next })}">Next page</a></p>`}`
+        && empty('No schedules yet', 'Give a job a schedule, and start its worker.',
+          html`<pre class="call">${EXAMPLE}</pre>`)}
+      ${next && html`<p class="foot"><a class="button"
+        href="${schedulesPage({ ...this.filters, cursor: next })}">Next page</a></p>`}`
   }
 
   act({ value }) { return act(...JSON.parse(value)).then(() => this.refresh()) }

@@ -40,7 +40,8 @@ class SignIn extends HTMLElement {
     } catch (error) {
       return this.show(`Sign-in failed: ${error.message}.`)
     }
-    const last = this.providers.find((provider) => provider.issuer === localStorage.getItem(LAST) && !unavailableReason(provider))
+    const last = this.providers.find((provider) =>
+      provider.issuer === localStorage.getItem(LAST) && !unavailableReason(provider))
     if (last && location.search && !token.value) return redirectToProvider(last)
     const isRejected = token.value && location.search // redirected here despite having a token
     return this.show(isRejected && (token.account.issuer ? ENDED : UNKNOWN))
@@ -62,7 +63,8 @@ class SignIn extends HTMLElement {
           ${unavailableReason(provider) && html`<p class="note">${unavailableReason(provider)}</p>`}`)}
         <input name="username" autocomplete="username" value="raftq" hidden>
         <label class="field">${isTokenOnly ? 'Token' : 'Or use a token'}
-          <input type="password" name="token" autocomplete="current-password" required aria-invalid="${Boolean(invalid)}">
+          <input type="password" name="token" autocomplete="current-password"
+            required aria-invalid="${Boolean(invalid)}">
         </label>
         <button class="${isTokenOnly && 'primary'}">Sign in</button>
         ${isTokenOnly && html`<div class="help note">

@@ -25,7 +25,8 @@ import { recordsOrNone } from '../lib/history.js'
 import { sendSignal } from '../lib/signals.js'
 import { progressOf, statusOf, workflowOf } from '../lib/workflow-list.js'
 import {
-  cancelWorkflow, confirmRequeue, fork, signalsOf, stuckNotice, timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
+  cancelWorkflow, confirmRequeue, fork, signalsOf, stuckNotice,
+  timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
 } from '../lib/workflows.js'
 import { attemptsOfTask, logsSection } from '../lib/logs.js'
 import { Page } from '../lib/page.js'
@@ -73,7 +74,8 @@ function valueSection(task, name) {
 }
 
 const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
-  <pre class="call" tabindex="0">${task.value_size ? `Arguments and result together are too large to show: raftq get ${task.id}`
+  <pre class="call" tabindex="0">${task.value_size
+    ? `Arguments and result together are too large to show: raftq get ${task.id}`
     : indentedJson(task.result?.value ?? null, 4)}</pre>`)
 
 // If some dependents are not shown, the command lists them all.
@@ -82,7 +84,8 @@ function dependencySection(data) {
   const title = data.dependencies.length ? `Dependencies${hasDependents ? ' and dependents' : ''}` : 'Dependents'
   return section(title, '', html`
     ${dependencyGraph(data)}
-    ${data.dependents.next && html`<rq-command line="raftq task list --after ${shellQuote(data.task.id)}"></rq-command>`}`)
+    ${data.dependents.next
+      && html`<rq-command line="raftq task list --after ${shellQuote(data.task.id)}"></rq-command>`}`)
 }
 
 // Consecutive heartbeats collapse into the last one: a running job reports progress and renews its lease.
@@ -100,7 +103,8 @@ const historySection = ({ events, since }, created) => section('History', '', ht
     <li><time>${clock(event.at)}</time><p><b>${event.kind}</b> ${describeEvent(event, now())}</p>
     </li>`)}
   </ol>
-  ${created < since && html`<p class="note foot">Events before ${formatTime(since, now())} are no longer retained.</p>`}`)
+  ${created < since
+    && html`<p class="note foot">Events before ${formatTime(since, now())} are no longer retained.</p>`}`)
 
 // The attempts for the timeline, each from a claim to its end.
 function timelineOf({ events }, isOver) {
@@ -147,9 +151,12 @@ const SUMMARIES = {
   retrying: (task) => `at ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
   suspended: () => '',
-  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${placeOf(task.claimant)}`,
+  running: (task) =>
+    `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${placeOf(task.claimant)}`,
   finished: (task) => ago(task.modified, now()),
-  cancelled: (task) => (hasEnded(task) ? `${ago(task.modified, now())}: ${task.cancelled}` : `while ${placeOf(task.claimant)} was running it; it has not stopped yet`),
+  cancelled: (task) => (hasEnded(task)
+    ? `${ago(task.modified, now())}: ${task.cancelled}`
+    : `while ${placeOf(task.claimant)} was running it; it has not stopped yet`),
 }
 
 class Task extends Page {
@@ -168,7 +175,9 @@ class Task extends Page {
   // A search makes the node write its history at once, so renewals and progress reports do not repeat it.
   async attemptsOf(task) {
     const key = `${task.created} ${task.claims} ${task.state === 'running' ? '' : task.version}`
-    if (this.ended?.key !== key || !this.ended.attempts) this.ended = { key, attempts: task.version ? await attemptsOfTask(task) : [] }
+    if (this.ended?.key !== key || !this.ended.attempts) {
+      this.ended = { key, attempts: task.version ? await attemptsOfTask(task) : [] }
+    }
     return this.ended.attempts
   }
 
@@ -212,11 +221,13 @@ class Task extends Page {
     const history = await this.historyOf(task)
     const base = baseQueue(task.queue)
     const { state } = task
-    this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked', 'suspended'].includes(state) // the reason contains times
+    // The reason contains times.
+    this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked', 'suspended'].includes(state)
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
-    const similar = state === 'failed' && !task.cancelled && (await failures(task.queue)).find((group) => belongsTo(group)(task))
+    const similar = state === 'failed' && !task.cancelled
+      && (await failures(task.queue)).find((group) => belongsTo(group)(task))
     const isJob = !!(task.kind || task.key || task.after_needs)
     const workflow = task.kind === 'workflow' && await this.workflowOf(task, state)
     const attempts = await this.attemptsOf(task)
@@ -232,12 +243,14 @@ class Task extends Page {
       ${pageHeader({
         breadcrumb: breadcrumbOf(base, state),
         title: titleOf(name, task.id),
-        message: html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
+        message: html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${
+          SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
         actions: this.actionsFor(state, task, base),
       })}
       <div class="two job">
         <div>
-          <div>${task.err && errorSection(task, data.similar, this.isRaw)}${state === 'finished' && resultSection(task)}</div>
+          <div>${task.err && errorSection(task, data.similar, this.isRaw)}${
+            state === 'finished' && resultSection(task)}</div>
           <div>${logsSection(data.attempts, task.kind && task.err)}</div>
           ${task.kind && html`<rq-output></rq-output>`}
           ${valueSection(task, name)}
@@ -258,7 +271,9 @@ class Task extends Page {
     const isStuck = !!workflow.waits?.problem
     const isHeldUp = reason && ['waiting', 'blocked'].includes(workflow.state)
     // The status of a workflow that is being cancelled already has the reason.
-    const why = isHeldUp && (workflow.status.startsWith('cancelling') ? waitReason({ ...reason, text: '' }) : html`: ${waitReason(reason)}`)
+    const why = isHeldUp && (workflow.status.startsWith('cancelling')
+      ? waitReason({ ...reason, text: '' })
+      : html`: ${waitReason(reason)}`)
     return html`
       ${pageHeader({
         breadcrumb: workflowBreadcrumb(base),
@@ -303,7 +318,9 @@ class Task extends Page {
       steps.timeline = { workflow, from: task.created, to: workflow.ended || now(), json: (value) => jsonOf(value, 2) }
     }
     const output = this.querySelector('rq-output')
-    if (output) output.task = { id: task.id, version: task.version, isRunning: state === 'running', steps: workflow?.steps }
+    if (output) {
+      output.task = { id: task.id, version: task.version, isRunning: state === 'running', steps: workflow?.steps }
+    }
     if (workflow) this.selectMenu('workflows')
   }
 
@@ -315,14 +332,19 @@ class Task extends Page {
     const away = button('move', 'Move', { requires: `delete:${queue}` })
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
     const stop = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
-    const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
-    if (isSchedules(queue)) return [html`<a class="button" href="schedules.html">Schedules</a>`, gone] // nodes refuse other changes
+    const rerun = button('rerun', 'Rerun', {
+      key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}`,
+    })
+    // Nodes refuse other changes.
+    if (isSchedules(queue)) return [html`<a class="button" href="schedules.html">Schedules</a>`, gone]
     if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
       failed: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
       waiting: [edit, away, stop, gone],
       blocked: [edit, stop, gone],
-      scheduled: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, stop, gone],
+      scheduled: [
+        button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, stop, gone,
+      ],
       running: stop || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
     }[state === 'retrying' ? 'scheduled' : state] ?? [rerun, gone]
   }
@@ -367,7 +389,8 @@ class Task extends Page {
   async cancel() {
     const { task, state } = this.data
     const { id } = task
-    const running = `${placeOf(task.claimant)} stops the task at its next lease renewal. Its side effects are not rolled back. `
+    const running =
+      `${placeOf(task.claimant)} stops the task at its next lease renewal. Its side effects are not rolled back. `
     const form = await openDialog({
       title: `Cancel ${id}?`,
       message: `${state === 'running' ? running : ''}Tasks that need its success are cancelled too.`,
@@ -388,7 +411,9 @@ class Task extends Page {
       const save = `raftq task modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
       return isFailed ? `${save} && ${line('raftq requeue', [id])}` : save
     }
-    const effect = isFailed ? `The task returns to ${base} with its attempt count reset.` : 'The task stays in its queue.'
+    const effect = isFailed
+      ? `The task returns to ${base} with its attempt count reset.`
+      : 'The task stays in its queue.'
     const { meta, validated } = task.job_header ?? {}
     const form = await openDialog({
       title: `Edit ${id}`,

@@ -21,7 +21,8 @@ const row = ([permission, action]) => {
       <td class="fill">${action}</td>
       <td><code>${permission}</code></td>
       <td class="${!patterns.length && 'none'}">${patterns.length
-        ? patterns.map((pattern) => html`<p>${pattern === '*' ? 'all' : html`<code>${pattern}</code>`}</p>`) : 'none'}</td>
+        ? patterns.map((pattern) => html`<p>${pattern === '*' ? 'all' : html`<code>${pattern}</code>`}</p>`)
+        : 'none'}</td>
     </tr>`
 }
 
@@ -45,7 +46,8 @@ class Token extends Page {
           ? 'Permissions are defined in the nodes’ tokens file and checked on every request.'
           : 'This node has no tokens file, so any client that can reach it has all permissions.',
       })}
-      ${section('Permissions', '', table('permissions', [['Action'], ['Permission'], ['Queues']], PERMISSIONS.map(row)))}
+      ${section('Permissions', '',
+        table('permissions', [['Action'], ['Permission'], ['Queues']], PERMISSIONS.map(row)))}
       ${section(name ? 'Create a token' : 'Enable authentication', 'then copy tokens.toml to every node', html`
         <div class="commands">
           <rq-command line="raftq token new NAME --grant 'read:*' --file tokens.toml"></rq-command>

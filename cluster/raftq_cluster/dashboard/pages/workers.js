@@ -29,14 +29,19 @@ const job = (task) => html`
 // The pool of each function, from the records that workers store: the counts of an empty queue do not have it.
 const poolsByQueue = cached(async () => {
   const apps = new Set((await workers()).flatMap(({ queues: names, ended_at: end }) => (end ? [] : names.map(appOf))))
-  const namespaces = [...apps].map((app) => `${app}/raftq-functions`).filter((it) => !missing(`read:${it}`)).slice(0, MAX_QUEUES)
+  const namespaces = [...apps].map((app) => `${app}/raftq-functions`)
+    .filter((it) => !missing(`read:${it}`)).slice(0, MAX_QUEUES)
   const found = await Promise.all(namespaces.map((namespace) => read('/v1/docs', { namespace, limit: MAX_LISTED })))
-  return new Map(found.flatMap(({ docs }) => docs).map((doc) => [`${appOf(doc.namespace)}/${doc.key}`, doc.value?.pool]))
+  return new Map(found.flatMap(({ docs }) => docs)
+    .map((doc) => [`${appOf(doc.namespace)}/${doc.key}`, doc.value?.pool]))
 }, POOLS_MS)
 
 function workerName(name, node, pools = []) {
   const { host, process, release } = parseWorker(name)
-  const more = [pools.length && `pool ${pools.join(' and ')}`, release && `release ${release}`, process && `pid ${process}`, node && `via ${node}`]
+  const more = [
+    pools.length && `pool ${pools.join(' and ')}`, release && `release ${release}`,
+    process && `pid ${process}`, node && `via ${node}`,
+  ]
   return html`<b title="${name}">${host}</b> <span class="note">${more.filter(Boolean).join(', ')}</span>`
 }
 
@@ -49,7 +54,8 @@ const row = ({ name, node, claimed, lost, from, pools }) => {
       </td>
       <td class="n slots ${!claimed.length && 'none'}">${exact(claimed.length)}</td>
       <td class="fill current-tasks">
-        ${lost.length > 0 && html`<p class="warning-text">${icon('warning')}${tasks(lost.length)} returned after lease expiry,
+        ${lost.length > 0
+          && html`<p class="warning-text">${icon('warning')}${tasks(lost.length)} returned after lease expiry,
           most recently ${ago(lost.at(-1).at, now())}</p>`}
         ${claimed.length > 0
           ? html`<ul>${claimed.slice(0, MAX_SHOWN).map(job)}<li class="note">${more(claimed)}</li></ul>`
@@ -103,17 +109,19 @@ class Workers extends Page {
     const waiting = [...byName.values()]
       .filter(({ last_seen_at: at, ended_at: end }) => !end && now() - at < IDLE_MS).map(({ name }) => name)
     const isGone = (name) => byName.get(name)?.ended_at
-    const all = [...new Set([...lost.keys(), ...claimed.keys(), ...waiting])].filter((name) => !isGone(name)).map((name) => ({
-      name,
-      node: byName.get(name)?.node,
-      pools: [...new Set(byName.get(name)?.queues.map((queue) => pools.get(queue)))].filter(Boolean),
-      claimed: claimed.get(name) ?? [],
-      lost: lost.get(name) ?? [],
-      from: byName.get(name)?.queues ?? [...new Set(claimed.get(name)?.map(({ queue }) => queue))],
-    }))
+    const all = [...new Set([...lost.keys(), ...claimed.keys(), ...waiting])]
+      .filter((name) => !isGone(name)).map((name) => ({
+        name,
+        node: byName.get(name)?.node,
+        pools: [...new Set(byName.get(name)?.queues.map((queue) => pools.get(queue)))].filter(Boolean),
+        claimed: claimed.get(name) ?? [],
+        lost: lost.get(name) ?? [],
+        from: byName.get(name)?.queues ?? [...new Set(claimed.get(name)?.map(({ queue }) => queue))],
+      }))
     // A worker that died while busy has not deregistered.
     const present = known.filter(({ name }) => waiting.includes(name) || claimed.has(name))
-    const unserved = list.filter(({ name, waiting: n, running, paused }) => n && !running && !paused && !isServed(present, name))
+    const unserved = list.filter(({ name, waiting: n, running, paused }) =>
+      n && !running && !paused && !isServed(present, name))
     const ended = known.filter(({ ended_at: end }) => end).sort((a, b) => b.ended_at - a.ended_at)
     return { unserved, ended, all: all.sort((a, b) => b.lost.length - a.lost.length
       || b.claimed.length - a.claimed.length || (a.name < b.name ? -1 : 1)) }
@@ -126,7 +134,8 @@ class Workers extends Page {
     const has = `${tasks(running)} running`
     const title = withExpired.length
       ? `Leases expired on ${withExpired.length === 1 ? placeOf(withExpired[0]) : `${withExpired.length} workers`}`
-      : unserved.length ? `No worker is polling ${unserved.length === 1 ? unserved[0].name : `${exact(unserved.length)} queues`}`
+      : unserved.length
+        ? `No worker is polling ${unserved.length === 1 ? unserved[0].name : `${exact(unserved.length)} queues`}`
         : !all.length ? 'No workers' : `${exact(all.length)} ${all.length === 1 ? 'worker' : 'workers'}, ${has}`
     const message = [
       withExpired.length > 0 && 'The tasks were returned to their queues.',
@@ -139,7 +148,8 @@ class Workers extends Page {
       ${all.length > 0 ? table('workers', COLUMNS, all.slice(0, MAX_ROWS).map(row)) : gettingStarted}
       ${all.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(all.length)}</p>`}
       ${ended.length > 0 && section('Stopped in the last 24 hours', '', html`
-        ${table('ended', [['Worker'], ['Stopped', 'n'], ['Queues', 'wide']], ended.slice(0, MAX_ROWS).map(endedRow))}`)}`
+        ${table('ended', [['Worker'], ['Stopped', 'n'], ['Queues', 'wide']],
+          ended.slice(0, MAX_ROWS).map(endedRow))}`)}`
   }
 }
 

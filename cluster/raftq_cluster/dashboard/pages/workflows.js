@@ -22,13 +22,16 @@ const form = (filters, functions) => searchForm(html`
   <label class="field text">Key starts with<input type="text" name="key_prefix" value="${filters.key_prefix}"></label>
   <label class="field">Function or app
     <input type="text" name="workflow" value="${filters.workflow}" list="functions" placeholder="all"></label>
-  <datalist id="functions">${functions.slice(0, MAX_ROWS).map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
+  <datalist id="functions">${functions.slice(0, MAX_ROWS)
+    .map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
   ${groupField(filters.group)}
-  <label class="field">Awaited signal<input type="text" name="signal" value="${filters.signal}" placeholder="* for any"></label>
+  <label class="field">Awaited signal<input type="text" name="signal"
+    value="${filters.signal}" placeholder="* for any"></label>
   <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
     <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
   <label class="field">Children<select name="children" ${hasChildren({ ...filters, children: '' }) && html`disabled`}>
-    <option value="">hidden</option><option value="1" ${hasChildren(filters) && html`selected`}>shown</option></select></label>`)
+    <option value="">hidden</option><option value="1"
+      ${hasChildren(filters) && html`selected`}>shown</option></select></label>`)
 
 const commandOf = (filters) => line('raftq workflows', filters.workflow ? [filters.workflow] : [],
   Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`)
@@ -38,7 +41,8 @@ const counted = (n, more = '') => `${n ? exact(n) : 'No'}${more} ${n === 1 && !m
 
 class Workflows extends Page {
   needsQueues = true
-  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name)).map((name) => [name, this.params.get(name)]))
+  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
+    .map((name) => [name, this.params.get(name)]))
   cursor = this.params.get('cursor') ?? undefined
 
   connectedCallback() {
@@ -66,11 +70,14 @@ class Workflows extends Page {
     const isFiltered = Object.keys(this.filters).length > 0
     const total = (state) => functions.reduce((sum, counts) => sum + (counts[state] ?? 0), 0)
     const live = LIVE.reduce((sum, state) => sum + total(state), 0)
-    const counts = [...LIVE, 'failed'].filter(total).map((state, n) => html`${n > 0 && ', '}<a href="${workflowsPage({ state, children: 1 })}"><b>${
+    const counts = [...LIVE, 'failed'].filter(total)
+      .map((state, n) => html`${n > 0 && ', '}<a href="${workflowsPage({ state, children: 1 })}"><b>${
       exact(total(state))}</b> ${state}</a>`)
     return html`
       ${pageHeader({
-        title: isFiltered ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found` : `${counted(live)} in progress`,
+        title: isFiltered
+          ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found`
+          : `${counted(live)} in progress`,
         message: html`${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
           !hasChildren(this.filters) && 'top-level '}workflows, newest first.`,
         actions: !this.filters.signal
@@ -80,7 +87,8 @@ class Workflows extends Page {
       <div>${gapNotices(gaps)}</div>
       ${workflows.length ? workflowTable(workflows, signalButtons) : this.nothing(isFiltered, next, refusal)}
       <div class="foot commands">
-        ${next && html`<p><a class="button" href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
+        ${next && html`<p><a class="button"
+          href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
         <rq-command line="${commandOf(this.filters)}"></rq-command>
       </div>`
   }
