@@ -14,7 +14,7 @@ BODY: Final = 3
 END: Final = b"\xce"
 FRAME: Final = struct.Struct(">BHI")  # kind, channel, bytes that follow before END
 
-# (class, method), as one number
+# AMQP methods, each with its class id in the upper 16 bits and its method id in the lower 16.
 START_OK: Final = 10 << 16 | 11
 TUNE: Final = 10 << 16 | 30
 TUNE_OK: Final = 10 << 16 | 31
@@ -68,7 +68,7 @@ class Connection(asyncio.Protocol):
         await self._ask(b"AMQP\x00\x00\x09\x01")
         login = NO_TABLE + short("PLAIN") + long(b"\0guest\0guest") + short("en_US")
         tune = await self._ask(method(START_OK, login, 0))
-        limits = tune[4:10] + bytes(2)  # the server's, and no heartbeats
+        limits = tune[4:10] + bytes(2)  # accept the server's limits, and disable heartbeats
         self._send(method(TUNE_OK, limits, 0))
         await self._ask(method(OPEN, short("/") + short("") + b"\0", 0))
         await self._ask(method(CHANNEL_OPEN, short("")))

@@ -27,7 +27,7 @@ from amqp_connection import Connection as AmqpConnection
 from local_cluster import LocalCluster
 from process_usage import PeakMemory, cpu_s
 
-BATCH_BYTES: Final = 512 << 10  # sent before the acknowledgements are awaited
+BATCH_BYTES: Final = 512 << 10  # how much is sent before waiting for acknowledgements
 POOL: Final = Random(1).randbytes(8 << 20)
 MB: Final = 1e6
 
@@ -52,7 +52,7 @@ class Cost(NamedTuple):
 def raftq(folder: Path) -> Server:
     """Return a standalone node."""
     node = LocalCluster(folder, 1)["n1"]
-    # Like an installed package, the second start finds compiled bytecode.
+    # Cache bytecode, so that the restart compiles nothing, as with an installed package.
     bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(folder / "bytecode")}
     node.run_with(bytecode)
 
@@ -126,7 +126,7 @@ def measure(server: Server, tasks: int, value_bytes: int) -> Cost:
 
 
 def figures(case: str, costs: dict[str, Cost]) -> Iterator[dict[str, Any]]:
-    """Yield the figures of each system. The notes of the others have the ratio of this version to them."""
+    """Yield the figures of each system. The note on another system's figure gives raftq's ratio to it."""
     kinds = (("peak memory", "MB"), ("CPU to fill", "s"), ("CPU to restart", "s"))
     for position, (what, unit) in enumerate(kinds):
         ours = costs["raftq"][position]

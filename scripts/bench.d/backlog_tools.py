@@ -2,7 +2,7 @@
 
 usage: backlog_tools.py [--scale FRACTION] [CASE...]
 
-The cases are search, delete, cancel, requeue and expiry; by default all. Each has a node of its own. The figures are the
+The cases are search, delete, cancel, requeue and expiry; by default all. Each has its own node. The figures are the
 CPU time of node and command together, and the most CPU time that the node's event loop spent without a break.
 """
 
@@ -75,12 +75,12 @@ class Backlog:
 
     def stall(self, name: str, log_start: int) -> dict[str, Any]:
         worked_ms = sorted(map(int, WORKED.findall(self.node.logs()[log_start:])), reverse=True)
-        # If a virtual machine stalls, that counts as CPU time too.
+        # Show several values, because a stall of the virtual machine counts as CPU time and can cause an outlier.
         note = f"the longest five: {worked_ms[:5]}"
         return figure(f"{name}: longest stall", max([*worked_ms, 10]), "ms") | {"note": note}
 
     def command(self, name: str, *words: str, lines: int = 0, per: int = 0) -> Figures:
-        """Measure a command, which must print so many ``lines``. With ``per``, the time is that for one of so many jobs."""
+        """Measure a CLI command. If given, ``lines`` is its expected line count, and ``per`` the jobs to divide by."""
 
         def used_s() -> float:
             return cpu_s(self.node.pid) + sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
@@ -149,7 +149,7 @@ def requeue(backlog: Backlog, jobs: int) -> Figures:
 
 
 def expiry(backlog: Backlog, jobs: int) -> Figures:
-    """Nothing expires in a paused queue, so all jobs are overdue when it is resumed."""
+    """Measure mass expiry. Nothing expires in a paused queue, so all jobs are overdue when it is resumed."""
     backlog.call("configure", pattern=QUEUE, paused=True)
     backlog.fill(jobs, lambda _: {"expires_ms": 1})
     before_s, log_start = cpu_s(backlog.node.pid), len(backlog.node.logs())

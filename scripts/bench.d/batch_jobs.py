@@ -25,7 +25,7 @@ SIZE: Final = 64
 
 
 def measure(url: str, size: int, calls: int) -> float:
-    """Return the jobs per second, from the start of the first call to the last commit. A ``size`` of 1 is ``@app.job``."""
+    """Return the jobs per second, from the first call to the last commit. A ``size`` of 1 uses ``@app.job``."""
     app, began_s = raftq.App(f"/bench{size}", url), list[float]()
 
     def call() -> None:

@@ -40,7 +40,7 @@ def measure(tasks: int) -> dict[str, float]:
     command = [sys.executable, "-m", "celery", "-A", "celery_application", "worker", "-c", "2"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as worker:
         try:
-            # With Redis, ``get`` would decode all results meanwhile, and take a core from the worker.
+            # Poll only the last result. With Redis, a blocking ``get`` decodes all results, and slows the worker.
             while not results[-1].ready() and worker.poll() is None:
                 time.sleep(0.5)
             ends = [result.get(TIMEOUT_S) for result in results]

@@ -1,4 +1,4 @@
-"""What the groups of generated applications get from the order of claims, and which got much more on another commit.
+"""Measure how the claim order treats the groups of generated applications, and compare with another commit.
 
 usage: claim_order.py [--scale FRACTION | --seed SEED] [--beside COMMIT]
 
@@ -49,7 +49,7 @@ def count_of_groups(name: str, groups: int, note: str) -> Figure:
 
 
 def broken_bounds(reports: Reports) -> Iterator[Figure]:
-    """Yield a figure for each of the two bounds."""
+    """Yield how many groups had jobs run out of order, and how many waited too long."""
     total = sum(map(len, reports.values()))
     for bound in ("out_of_order", "excessive_waits"):
         seeds = [seed for seed in reports for report in reports[seed] if getattr(report, bound)]
@@ -58,7 +58,7 @@ def broken_bounds(reports: Reports) -> Iterator[Figure]:
 
 
 def worse_off(before: Reports, after: Reports) -> Iterator[Figure]:
-    """Yield a figure for each kind of loss in each function, with the group that has lost the most."""
+    """Yield a figure for each metric that has got worse in a function. Its note names the worst-hit group."""
     cases = defaultdict[str, list[tuple[int, str]]](list)
     for seed, reports in after.items():
         for group, old, new in zip(generate(seed).groups, before[seed], reports, strict=True):

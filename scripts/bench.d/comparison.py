@@ -1,4 +1,4 @@
-"""What the programs of ``scripts/bench compare`` share: Redis, other libraries, and the rows."""
+"""Shared code of ``scripts/bench compare``: run Redis, install other libraries, and build the table's rows."""
 
 import json
 import os
@@ -21,7 +21,7 @@ from free_ports import free_ports
 from local_cluster import LocalCluster
 
 HERE: Final = Path(__file__).resolve().parent
-RAFTQ: Final = "raftq"  # its name among the systems
+RAFTQ: Final = "raftq"  # raftq's name in the list of compared systems
 _RAFTQ_PATH: Final = os.environ.get("PYTHONPATH", "")  # selects the version of raftq
 
 

@@ -1,4 +1,4 @@
-"""The state machine alone: cycles in process, few and a million tasks, memory, pauses of a snapshot.
+"""Benchmark the state machine alone: throughput with few and a million tasks, memory, and snapshot pauses.
 
 A cycle is insert + claim + delete with a value of 64 bytes; entries hold 100 operations of a kind.
 No disk, no codec and no network: what is left is what the core itself costs.
@@ -22,7 +22,7 @@ QUEUE = "/bench"
 VALUE_BYTES = 64
 BATCH = 100
 FEW, MANY = 1_000, 1_000_000
-ENTRIES_A_SECOND = 100  # of log time: leases expire in the virtual future only
+ENTRIES_A_SECOND = 100  # entries per second of log time, so that no lease expires in a run
 ROUNDS_MEASURED = 100
 TURNS = 5
 CHUNKS_A_ROUND = 10
@@ -75,7 +75,7 @@ def resident_bytes() -> int:
 
 
 def filled(tasks: int) -> tuple[Log, float]:
-    """A machine with that many ready tasks, and the bytes that each of them takes in addition to its value."""
+    """Return a machine with ``tasks`` ready tasks, and the memory overhead per task in bytes."""
     gc.collect()
     log, before = Log(), resident_bytes()
     for _ in range(tasks // BATCH):
@@ -97,9 +97,9 @@ def rate(log: Log) -> float:
 
 
 def snapshot_pauses(log: Log) -> tuple[float, float]:
-    """Seconds of a whole snapshot's own work, and of its longest pause."""
+    """Return the total time that a snapshot takes, and its longest pause, in seconds."""
     work = log.cycles(MANY)
-    settle_memory()  # as a node does: else most pauses are those of the garbage collector
+    settle_memory()  # tune the garbage collector as a node does, or it causes most pauses
     tune_memory()
     begin = time.perf_counter()
     with gc_paused():
@@ -115,7 +115,7 @@ def snapshot_pauses(log: Log) -> tuple[float, float]:
         took = time.perf_counter() - begin
         longest, total = max(longest, took), total + took
         if number % CHUNKS_A_ROUND == 0:
-            next(work)  # the machine continues meanwhile: some tasks change before their turn
+            next(work)  # keep applying entries, so that some tasks change before they are read
     return total, longest
 
 

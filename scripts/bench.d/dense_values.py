@@ -23,7 +23,7 @@ import large_values
 
 from local_cluster import LocalCluster
 
-SETTLE_S = 1.0  # for the followers and the history
+SETTLE_S = 1.0  # time for the followers and the history writer to catch up
 SHAPES: dict[str, Callable[[], object]] = {
     "keys": lambda: dict.fromkeys(map("{:x}".format, range(1_400_000)), 0),
     "text": lambda: {"a": "x" * 15_000_000},

@@ -27,21 +27,21 @@ from local_cluster import LocalCluster
 
 
 class Pings(Probe):
-    """Only pings: a store must be empty for an import, and refuses other requests during it."""
+    """A probe that only pings, because an import needs an empty store and refuses other requests while it runs."""
 
     def _cycle(self, stream: Stream) -> None:
         self._ping(stream)
 
 
 class Bench:
-    """The figures so far."""
+    """Collects the figures of the benchmark's phases."""
 
     def __init__(self) -> None:
         self.figures: list[dict[str, Any]] = []
 
     @contextmanager
     def phase(self, name: str, cluster: LocalCluster) -> Iterator[None]:
-        """Note how long something takes, and the slowest response of all nodes meanwhile."""
+        """Record the duration of the ``with`` block, and the highest ping latency of any node during it."""
         logs = {id_: node.logs() for id_, node in cluster.nodes.items()}
         with ExitStack() as opened:
             probes = {

@@ -32,7 +32,7 @@ def await_leader(cluster: LocalCluster) -> str:
 
 
 def one_round(cluster: LocalCluster, number: int, *, pause: bool) -> float:
-    """Seconds until a client of the leader gets a response again."""
+    """Kill or pause the leader, and return the seconds until its client's next insert is acknowledged."""
     name = await_leader(cluster)
     leader = cluster[name]
     others = [id_ for id_ in cluster.nodes if id_ != name]

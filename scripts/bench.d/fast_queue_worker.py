@@ -24,11 +24,11 @@ BATCH: Final = 1_000
 BATCHES: Final = int(sys.argv[1])
 SINGLES: Final = 30 * BATCHES
 CALLERS: Final = 32
-CALLS: Final = 5 * BATCHES  # of each
+CALLS: Final = 5 * BATCHES  # enqueues per concurrent caller
 STARTS: Final = 3 * BATCHES
 BACKLOG: Final = 1 + SINGLES + CALLERS * CALLS + BATCH * BATCHES
 PAUSE_S: Final = 0.02  # between two single jobs, so that all processes are idle
-SETTLE_S: Final = 1.0  # for the server to finish what the backlog has caused
+SETTLE_S: Final = 1.0  # time for the server to become idle after the backlog
 WORKER_S: Final = 300.0
 
 started = 0
@@ -36,7 +36,7 @@ first_s = 0.0
 
 
 async def nothing(enqueued_s: float) -> None:
-    """Print the seconds since ``enqueued_s``. Jobs of the backlog get 0, and the last prints how long all took."""
+    """Print the seconds since ``enqueued_s``. Backlog jobs pass 0, and the last of them prints their total time."""
     global started, first_s  # noqa: PLW0603
     started += 1
     if enqueued_s:
@@ -102,10 +102,11 @@ async def measure(library: Library) -> dict[str, float]:
             *[calls_a_second(lambda: library.enqueue(0.0), CALLS) for _ in range(CALLERS)]
         )
 
-    await library.enqueue(0.0)  # connects
+    await library.enqueue(0.0)  # open the connection before measuring
     singles = [await calls_a_second(lambda: library.enqueue(0.0), 1) for _ in range(SINGLES)]
     figures = {
-        "awaited_a_second": statistics.median(singles),  # as in ``job_worker.py``
+        # Use the median, as ``job_worker.py`` does.
+        "awaited_a_second": statistics.median(singles),
         "concurrent_a_second": await calls_a_second(call_concurrently, 1) * CALLERS * CALLS,
         "batched_a_second": await calls_a_second(library.enqueue_batch, BATCHES) * BATCH,
     }

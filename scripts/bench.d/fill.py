@@ -15,7 +15,7 @@ BATCH = 1_000  # inserts in a modify: the node's limit
 
 
 def request(number: int, inserts: int) -> bytes:
-    """A modify of the text protocol's ``call``."""
+    """Return a text-protocol request that inserts ``inserts`` tasks. ``number`` is its request id."""
     body = json.dumps({"inserts": [{"queue": QUEUE, "value": VALUE}] * inserts}).encode()
     return b"%d call modify %d %b\n" % (number, len(body), body)
 

@@ -2,7 +2,7 @@
 
 usage: history.py [--records N] [--jobs N] [--rounds N]
 
-A node records N jobs in 50 queues, each claimed and deleted by a client. Its memory is compared with that after the same
+A node records N jobs in 50 queues, each claimed and deleted by a client. Its memory is compared with that of the same
 load without history. Throughput is measured with ``job_worker.py``, alternately with and without history. To see that
 queues without history are no slower than before, use ``scripts/bench --beside COMMIT core``. Linux only.
 """
@@ -66,7 +66,7 @@ async def run_tasks(url: str, pid: int, count: int) -> tuple[list[str], float]:
             await client.modify(deletes=tasks)
             ids.append(tasks[0].id)
             peak_mb = max(peak_mb, memory_mb(pid))
-            # A search waits for the writer, which a flood would outrun.
+            # A search waits for the history writer, and so keeps this load from outrunning it.
             if start % (10 * BATCH) == 0:
                 await client.search_history(queue, limit=1)
     return ids, peak_mb
@@ -156,7 +156,8 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=5)
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the nodes
+    # Exit cleanly on SIGTERM, so that the nodes are stopped too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name:
         figures = measure_store(Path(name) / "store", given.records)
         figures += measure_jobs(Path(name), given.jobs, given.rounds)

@@ -23,14 +23,14 @@ WARM_UP_S = 1.0
 
 
 class Claimed(msgspec.Struct):
-    """What is needed of a claimed task."""
+    """The fields of a claimed task that are needed to delete it."""
 
     id: str
     version: int
 
 
 class Reply(msgspec.Struct):
-    """What is needed of a claim's response."""
+    """The part of a claim's response that the benchmark reads."""
 
     tasks: list[Claimed]
 
@@ -48,7 +48,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def request(path: str, document: object) -> bytes:
-    """A whole request."""
+    """Return the bytes of an HTTP POST request with a JSON body."""
     body = _encode(document)
     head = (
         f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"

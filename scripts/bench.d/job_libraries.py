@@ -16,7 +16,7 @@ from typing import Final
 
 from comparison import RAFTQ, Quantity, compare, measure_library, python_with
 
-# Some seconds of work for each library.
+# The job counts give each library a few seconds of work.
 RAFTQ_JOBS: Final = 100_000
 JOBS: Final = {"Dramatiq 2.2": 10_000, "Taskiq 0.13": 15_000, "Celery 5.7": 3_000}
 KEPT_JOBS: Final = 3_000
@@ -27,7 +27,7 @@ LATENCY: Final = Quantity("enqueue one", "ms")
 
 
 def measure(scale: float, system: str) -> dict[Quantity, float]:
-    """Measure once. raftq is compared with ``def`` jobs, which are its slower ones."""
+    """Measure one system once. raftq's main figure uses ``def`` jobs, which are slower than ``async def`` ones."""
     python = sys.executable if system == RAFTQ else python_with("job-peers")
     jobs = round(JOBS.get(system, RAFTQ_JOBS) * scale)
     run = partial(measure_library, interpreter=python, program="job_worker.py", size=jobs)

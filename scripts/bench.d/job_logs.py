@@ -68,7 +68,8 @@ def measure(folder: Path, batches: int, logs: str) -> tuple[float, float, float]
             before_us, began_s = {pid: cpu_us(pid) for pid in pids}, time.perf_counter()
             wait_for(0, client, worker)
             rate = jobs / (time.perf_counter() - began_s)
-            page = client.search_history(sync.queue, limit=1)  # which also writes the last records
+            # The search also flushes the last history records, so that their CPU time is counted.
+            page = client.search_history(sync.queue, limit=1)
             node_us, *worker_us = [(cpu_us(pid) - before_us[pid]) / jobs for pid in pids]
         finally:
             worker.terminate()
@@ -83,7 +84,8 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=5)
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the nodes
+    # Exit cleanly on SIGTERM, so that the nodes are stopped too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     batches = max(2, round(JOBS * given.scale / BATCH))
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name:
         pairs = [

@@ -1,4 +1,4 @@
-"""A backlog of one library's jobs, run by its own worker. A job is empty, or takes 1 KB and returns it as a kept result.
+"""Run a backlog with one library's own worker. A job is empty, or takes 1 KB and returns it as a stored result.
 
 usage: job_worker.py JOBS
 
@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Any, Final
 
 HERE: Final = Path(__file__).resolve().parent
-# More jobs at the same time make raftq faster, and the others slower. docs/reference/workers.md advises uvloop for short jobs.
+# The worker command of each case. Higher concurrency makes raftq faster, but the other libraries slower. raftq uses
+# uvloop, as docs/reference/workers.md advises for short jobs.
 WORKERS: Final = {
     "raftq, async def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",
     "raftq, def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",
@@ -39,12 +40,12 @@ LIBRARY: Final = os.environ["LIBRARY"]
 URL: Final = os.environ["URL"]
 ONES: Final = 500  # jobs that are enqueued sequentially
 POLL_S: Final = 0.02
-WORKER_S: Final = 300.0  # for all jobs
+WORKER_S: Final = 300.0  # the time limit for running all jobs
 END_S: Final = 5.0
 TEXT: Final = os.urandom(500).hex()
 
 enqueue: Callable[[int], None]
-"""Enqueue so many jobs."""
+"""Enqueue the given number of jobs."""
 enqueue_one: Callable[[], object] | None = None
 """Enqueue one job and wait for the response, as a web request does; None: this is not measured."""
 left: Callable[[], int]
@@ -116,7 +117,7 @@ if LIBRARY == "Celery":
     app = celery.Celery(broker=URL)
     app.conf.update(worker_prefetch_multiplier=64, task_ignore_result=True)
 
-    @app.task(acks_late=True)  # as the others do: a job ends when it is done, not when it begins
+    @app.task(acks_late=True)  # acknowledge a job after it has run, as the other libraries do
     def nothing() -> None: ...
 
     enqueue_one = nothing.delay
@@ -130,7 +131,7 @@ if LIBRARY == "Celery":
 
 
 if "1 KB" in LIBRARY and not LIBRARY.startswith("raftq"):
-    # In a database of their own, so that Redis counts them.
+    # Results go to a separate Redis database, so that ``dbsize`` counts them.
     results: Any = redis.Redis.from_url(f"{URL}1")
     if LIBRARY.startswith("Celery"):
         import celery
@@ -193,14 +194,14 @@ def main() -> None:
 
 
 def seconds_of(step: Callable[[], object]) -> float:
-    """Take a step; return how long it took."""
+    """Call a function, and return how many seconds it took."""
     began_s = time.perf_counter()
     step()
     return time.perf_counter() - began_s
 
 
 def watch(jobs: int, worker: "subprocess.Popen[bytes]") -> float:
-    """Wait until no job is left; return the jobs per second from the first one that was gone."""
+    """Wait until no job is left, and return the jobs per second since the first job finished."""
     give_up_at_s = time.perf_counter() + WORKER_S
     first_s, first_left = 0.0, 0
     while count := left():

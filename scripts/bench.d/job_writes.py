@@ -55,11 +55,11 @@ def measure(history: str, jobs: int) -> tuple[float, float]:
                     job.enqueue()
         before_bytes, before_s = written_bytes(pid), cpu_s(pid)
         asyncio.run(work_off(app, job.queue))
-        stats = app.client.history_stats()  # which also writes the last records
+        stats = app.client.history_stats()  # this call also flushes the last history records
         recorded = sum(period.finished for period in stats.periods)
         if app.client.tasks(job.queue, limit=1) or recorded != (0 if history == "0" else jobs):
             raise SystemExit(f"{recorded} of {jobs} jobs have a record")
-        # An ended process has no counters, but they are added to those of its parent.
+        # The counters of an exited node can be read only from its parent's totals for child processes.
         others = resource.getrusage(resource.RUSAGE_CHILDREN)
         cluster["n1"].stop()
         total = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -26,17 +26,16 @@ JOBS: Final = 48
 RESULT_BYTES: Final = 8_000_000
 LINK_BYTES_PER_S: Final = 200e6 / 8
 LINK_S: Final = 2 * JOBS * RESULT_BYTES / LINK_BYTES_PER_S
-ACK_BYTES: Final = 512  # a follower's acknowledgment does not use the leader's uplink
+ACK_BYTES: Final = 512  # smaller writes are taken for followers' acks, and are not throttled
 LIMIT_S: Final = 300.0
 
 
 class LimitedProxy(SlowProxy):
-    """All instances share one link."""
+    """A proxy with limited bandwidth. All instances share one simulated link."""
 
     _free_s = 0.0
-    _last_s: ClassVar[
-        dict[asyncio.StreamWriter, float]
-    ] = {}  # keeps a connection's pieces in order
+    # The time of each connection's last delivery, which keeps its data in order.
+    _last_s: ClassVar[dict[asyncio.StreamWriter, float]] = {}
 
     async def _pass(self, writer: asyncio.StreamWriter, piece: bytes) -> None:
         loop = asyncio.get_running_loop()
@@ -58,7 +57,8 @@ async def main(protocol: str) -> None:
         addresses = ",".join(dict.fromkeys([leader, *cluster.addresses(protocol)]))
         url = f"{'raftq' if protocol == 'text' else 'http'}://{addresses}"
         running = asyncio.wait_for(run_burst(url, JOBS, RESULT_BYTES, 30.0), LIMIT_S)
-        burst = await asyncio.to_thread(asyncio.run, running)  # it would hold up the proxies' loop
+        # Run the workers in another thread, so that they do not block the proxies' event loop.
+        burst = await asyncio.to_thread(asyncio.run, running)
     if burst.wrong_results:
         sys.exit(f"{burst.wrong_results} results are wrong")
     figures = [

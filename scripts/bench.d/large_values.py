@@ -2,8 +2,8 @@
 
 usage: large_values.py [--seconds S] [--protocol text|http] [--senders N]
 
-The sender inserts, claims and deletes large values, and holds a task with a short lease, which it renews. Another client
-inserts small tasks, one at a time. The targets: no event loop is blocked for more than 50 ms of CPU time, no small insert
+The sender inserts, claims and deletes large values, and keeps renewing a short lease on a task. Another client
+inserts small tasks, one at a time. The targets: no event loop is blocked for over 50 ms of CPU time, no small insert
 waits more than 200 ms, and there is no election and no lost lease.
 """
 
@@ -26,12 +26,12 @@ from local_cluster import LocalCluster
 VALUE_BYTES = 16_000_000
 LEASE_S = 3.0
 PROBE_S = 0.002
-MIN_BLOCK_S = 0.005  # shorter ones are not noted
-BLOCKS = "RAFTQ_BENCH_BLOCKS"  # the folder in which each node notes its blocks
+MIN_BLOCK_S = 0.005  # shorter stalls of the event loop are not recorded
+BLOCKS = "RAFTQ_BENCH_BLOCKS"  # this variable names the folder in which nodes record their stalls
 
 
 def run_node() -> None:
-    """Run ``raftqd`` with a timer that notes the CPU time between two of its calls: of the loop, and of all threads.
+    """Run ``raftqd`` with a timer that records stalls, as CPU time of the event loop and as CPU time of all threads.
 
     The second is an upper bound, because another thread blocks the loop only while it holds the GIL.
     """
@@ -101,7 +101,7 @@ def peak_bytes(pid: str) -> int:
 
 
 def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> list[object]:
-    """Let the senders use a follower, which is the longer way, and the other client the leader."""
+    """Run the benchmark. Large values go through a follower, which adds a hop, and small ones to the leader."""
     leader, follower = cluster.leader(), cluster[cluster.follower()]
     term = cluster.status(leader)["term"]
     url = follower.text_url if given.protocol == "text" else f"http://{follower.facts['http']}"
@@ -114,7 +114,7 @@ def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> l
     noted = [json.loads(line) for it in files for line in it.read_text().splitlines()]
     loop_s, threads_s = (sorted(column) for column in zip(*noted, strict=True))
     values = sum(it["values"] for it in counts)
-    # A stall of a virtual machine counts as CPU time. The second figure leaves out such rare blocks.
+    # A stall of the virtual machine counts as CPU time, so the second figure ignores rare outliers.
     figures = {
         "longest block of an event loop, CPU time": (loop_s[-1] * 1e3, "ms"),
         "longest that recurs as often as values are sent": (loop_s[-values:][0] * 1e3, "ms"),

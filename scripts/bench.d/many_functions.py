@@ -32,7 +32,7 @@ from raftq.wire.tokens import digest_of, entry_text
 FUNCTIONS: Final = 500
 BLOCKS: Final = 30
 JOBS: Final = 100  # in a block
-# Numbered names would compress better than real ones.
+# Words for realistic function names. Numbered names would compress better than real ones.
 WORDS: Final = (
     "accounts billing catalog crm exports inventory mail orders payments reports search shipping",
     "archive cancel check create delete expire fetch import merge notify refresh retry send sync update",
@@ -65,7 +65,7 @@ async def start_app(
     async def run_job() -> None:
         await random.choice(jobs).aenqueue("x" * 1_000)
         await finished.get()
-        await asyncio.sleep(0.003)  # for its commit and the next claim
+        await asyncio.sleep(0.003)  # let the worker commit the job and send its next claim
 
     await run_job()
     return cluster["n1"].pid, run_job

@@ -62,7 +62,7 @@ class Greedy(asyncio.Protocol):
 
 
 async def take_all(address: str, request: bytes) -> None:
-    """Be greedy until killed."""
+    """Flood the node with a request until this process is killed."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
     for _ in range(CONNECTIONS):
@@ -94,7 +94,7 @@ async def work(address: str, seconds: float) -> list[float]:
 
 
 async def prepare(address: str) -> None:
-    """Insert what the lists contain."""
+    """Insert the large tasks that the greedy client lists."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port), limit=2**20)
     writer.write(b"1 auth greedy\n")
@@ -106,7 +106,7 @@ async def prepare(address: str) -> None:
 
 
 def measure(address: str, kind: str, seconds: float) -> dict[str, object]:
-    """Work beside a greedy client."""
+    """Measure the normal client's latency while a greedy client sends one kind of request."""
     greedy = subprocess.Popen([sys.executable, __file__, "--greedy", kind, address])
     try:
         time.sleep(1)

@@ -31,7 +31,7 @@ from bench_table.earlier import unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
-PEERS = {"pgqueuer": 5_000, "procrastinate": 2_000}  # jobs: some seconds each
+PEERS = {"pgqueuer": 5_000, "procrastinate": 2_000}  # job counts that take a few seconds each
 HERE = Path(__file__).resolve().parent
 PEER_S = 300.0
 MIN_RATIO = 0.9
@@ -72,7 +72,7 @@ def own_figures(
             )
     for figure in figures:
         figure["name"] = f"postgres: {figure['name']}"
-        figure.pop("cpu_s")  # without that of node and server it says little
+        figure.pop("cpu_s")  # the client's CPU time says little without that of node and database
         figure.pop("cycles")
     return figures
 

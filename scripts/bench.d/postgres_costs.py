@@ -39,7 +39,8 @@ VALUE_BYTES: Final = 16 << 10
 BACKLOG_BYTES: Final = 100_000_000
 BATCH: Final = 20
 DELAY_S: Final = 0.06
-SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}  # selects the version
+# The environment that selects the version of raftq for the nodes.
+SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
 
 
 def new_node(folder: Path, dsn: str, schema: str, *flags: str) -> NodeProcess:
@@ -97,7 +98,7 @@ async def round_trips(folder: Path, pooler: Pooler) -> float:
     def enqueue_s(client: raftq.Client, delay_s: float) -> float:
         proxy.delay_s, times = delay_s, []
         for _ in range(40):
-            time.sleep(0.15 * random())  # at any moment between two polls
+            time.sleep(0.15 * random())  # enqueue at a random moment between two polls
             began_s = time.monotonic()
             client.put("/q", 1)
             times.append(time.monotonic() - began_s)

@@ -58,7 +58,7 @@ class Probe:
             thread.join()
 
     def worst(self, pings: list[Ping], since_s: float) -> float:
-        """Seconds of the slowest response to what was sent since then."""
+        """Return the highest latency, in seconds, of the pings sent since ``since_s``."""
         return max((took_s for at_s, took_s in pings if at_s >= since_s), default=0.0)
 
     def _run(self, work: Callable[[Stream], None], every_s: float, into: list[Ping]) -> None:

@@ -39,7 +39,7 @@ BACKLOG: Final = 30_000
 
 
 async def healthy_waits_s(url: str, scale: float, spread_s: int) -> tuple[int, float]:
-    """Return how many healthy jobs have run, and the median wait. One that has not run counts with its wait so far."""
+    """Return how many healthy jobs have run, and their median wait, including the jobs that still wait."""
     app, random = raftq.App(f"/hooks{spread_s}", url), Random(1)
     enqueued_s, ran_s = list[float](), dict[int, float]()
 

@@ -46,16 +46,16 @@ VALUE: Final = b"x" * 64
 WAITING: Final = 2_000
 WARM_UP_S: Final = 1.0
 MEASURE_S: Final = 3.0
-START_S: Final = 300.0  # on a busy machine
+START_S: Final = 300.0  # the startup timeout, long enough for a busy machine
 PRODUCERS: Final = 4
 COMMAND: Final = shutil.which("rabbitmq-server")
-# The command is a link to a script that changes the user or the folder. The programs themselves are beside that script.
+# RabbitMQ's program folder. The command on PATH is a symlink to a wrapper script there, which changes user or folder.
 PROGRAMS: Final = Path(COMMAND or "").resolve().parent
-PAUSE_S: Final = 0.002  # between two tasks that are handed over: then the worker waits again
+PAUSE_S: Final = 0.002  # the pause between two tasks, so that the worker is waiting again
 
-# whether the worker asks the producer's node
+# For each latency figure, whether the worker connects to the producer's node.
 WAITS: Final = {"pickup latency, same node": True, "pickup latency, another node": False}
-# workers, and how many tasks each holds, which RabbitMQ calls its prefetch
+# The throughput cases: the number of workers, and the prefetch (how many tasks each worker holds).
 CASES: Final = ((8, 1), (8, 32), (64, 1))
 _numbers = count()
 
@@ -64,7 +64,7 @@ Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Load:
-    """Counts what is done, and replaces it."""
+    """Counts finished tasks, and inserts a new task for each."""
 
     def __init__(self) -> None:
         self.done = 0
@@ -76,7 +76,7 @@ class Load:
 
 
 class System(Protocol):
-    """A cluster, under load while ``work`` gives the function that ends it."""
+    """A cluster to measure. ``work`` starts a load, and returns a function that stops it."""
 
     async def work(self, load: Load, workers: int, in_hand: int) -> Callable[[], None]: ...
 
@@ -91,14 +91,14 @@ class Pair(Protocol):
         ...
 
     async def finish(self) -> None:
-        """End that task, and let the worker wait for the next one. Return when the producer has its response."""
+        """Acknowledge the task, let the worker wait for the next one, and read the producer's response."""
         ...
 
     def close(self) -> None: ...
 
 
 class RaftqConnection(asyncio.Protocol):
-    """Inserts tasks, or holds some at any time."""
+    """A text-protocol connection, used by a producer or by a worker that acks each task and claims the next."""
 
     def __init__(self, queue: bytes, load: Load) -> None:
         self._queue, self._load = queue, load
@@ -160,7 +160,7 @@ class RaftqPair:
         done = json.dumps({"claimant": "worker", "deletes": [target]}).encode()
         self._worker[1].write(b"3 call modify 0 %b\n%b" % (done, self._wait))
         await self._answer(self._worker)
-        await self._answer(self._producer)  # it came long ago
+        await self._answer(self._producer)  # the response to the insert, which has already arrived
 
     async def _answer(self, streams: Streams) -> bytes:
         line = await streams[0].readline()
@@ -174,7 +174,7 @@ class RaftqPair:
 
 
 class Raftq:
-    """Three nodes; all connections go to the leader, unless a worker is to be far from it."""
+    """Three raftq nodes. All connections go to the leader, except the worker's when ``is_near`` is false."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._address = cluster[cluster.leader()].text
@@ -280,7 +280,7 @@ class RabbitMq:
 
 
 async def _fill(load: Load, inserts: list[Callable[[], None]]) -> None:
-    """Insert what is always to wait, and spread what replaces it over the producers."""
+    """Insert the initial backlog, and make ``load`` spread its later inserts over the producers."""
     turns = cycle(inserts)
 
     def insert() -> None:
@@ -310,7 +310,7 @@ async def rate_of(system: System, workers: int, in_hand: int, seconds: float) ->
 
 
 async def wait_ms(system: System, seconds: float, is_near: bool) -> float:
-    """Measure how long a waiting worker waits for a new task: the median."""
+    """Return the median time from an insert until a waiting worker has the task."""
     pair = await system.pair(is_near=is_near)
     took_s = []
     end_s = time.perf_counter() + WARM_UP_S + seconds
@@ -325,7 +325,7 @@ async def wait_ms(system: System, seconds: float, is_near: bool) -> float:
 
 @contextmanager
 def rabbitmq(folder: Path, count: int = 3) -> Iterator[list[int]]:
-    """Run up to three nodes of RabbitMQ as one cluster, and return their ports. A second call finds their data."""
+    """Run a RabbitMQ cluster of up to three nodes, and yield their ports. Data in ``folder`` is reused."""
     folder.mkdir(exist_ok=True)
     epmd, *ports = free_ports(7)
     cookie = folder / ".erlang.cookie"
@@ -362,7 +362,7 @@ def rabbitmq(folder: Path, count: int = 3) -> Iterator[list[int]]:
             stack.enter_context(_running(program, folder / f"{number}.out", environment))
         for port in ports[:count]:
             _await_port(port)
-        # Its port is open before it is ready.
+        # RabbitMQ opens its port before it is ready, so also wait with rabbitmqctl.
         for wait in (["await_startup"], ["await_online_nodes", str(count)]):
             control = [str(PROGRAMS / "rabbitmqctl"), *wait]
             subprocess.run(control, env=environment, check=True, stdout=sys.stderr, timeout=START_S)
@@ -371,7 +371,7 @@ def rabbitmq(folder: Path, count: int = 3) -> Iterator[list[int]]:
 
 @contextmanager
 def _running(command: list[str], output: Path, environment: dict[str, str]) -> Iterator[None]:
-    """Run a program, and kill it and its children at the end: nothing of it is needed any more."""
+    """Run a program, and kill it and its children at the end of the ``with`` block."""
     with output.open("wb") as out:
         process = subprocess.Popen(
             command, env=os.environ | environment, stdout=out, stderr=out, start_new_session=True
@@ -419,7 +419,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1.0, help="of the time of each measurement")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the servers
+    # Exit cleanly on SIGTERM, so that the servers are stopped too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     others = [with_version("RabbitMQ", PROGRAMS / "rabbitmqctl", "version")] if COMMAND else []
     print(json.dumps(compare(others, partial(measure, MEASURE_S * given.scale), given.rounds)))
 

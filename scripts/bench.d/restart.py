@@ -2,7 +2,7 @@
 
 usage: restart.py [--scale FRACTION] [--postgres] [--keep] [--backlog JOBS]
 
-A worker runs five times 40,000 empty jobs, 1,000 at a time. After each round, the node is restarted with SIGKILL, and the
+A worker runs five rounds of 40,000 empty jobs, 1,000 at a time. After each, the node is restarted with SIGKILL, and the
 slowest of those starts counts. At the end it is restarted with SIGTERM. All times are CPU time of the node.
 
 With --backlog, that many jobs wait throughout, and a round enqueues and runs 25,000. These jobs have 280 bytes of
@@ -37,7 +37,8 @@ BACKLOG_BATCHES: Final = 25
 CONCURRENCY: Final = 64
 DAY_S: Final = 86_400
 BATCH: Final = 1_000
-SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}  # selects the version
+# The environment that selects the version of raftq for the node.
+SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
 
 
 async def run_jobs(node: NodeProcess, batches: int, *, keeps: bool) -> None:
@@ -58,7 +59,7 @@ async def run_jobs(node: NodeProcess, batches: int, *, keeps: bool) -> None:
 
 
 class Shop:
-    """An application with realistic jobs, whose worker finishes only as many as are enqueued meanwhile."""
+    """An application with realistic jobs. Its worker finishes one job per enqueue, so the backlog keeps its size."""
 
     def __init__(self, node: NodeProcess, *, keeps: bool) -> None:
         self._app = raftq.App("/shop", node.text_url, timeout="1h")

@@ -84,7 +84,7 @@ class Operations:
     async def signal(self) -> float:
         times_s = []
         for flow in [await self._signalled.aenqueue() for _ in range(5)]:
-            await asyncio.sleep(0.4)  # until it is suspended, and the worker is idle
+            await asyncio.sleep(0.4)  # wait until the workflow is suspended and the worker is idle
             began_s = monotonic()
             await flow.asend("go")
             times_s.append(await flow.aresult() - began_s)

@@ -68,7 +68,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the nodes
+    # Exit cleanly on SIGTERM, so that the nodes are stopped too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, ExitStack() as stack:
         plain = stack.enter_context(LocalCluster(Path(name) / "plain", 1))
         shards = start_shards(Path(name), stack)

@@ -40,7 +40,7 @@ async def streaming() -> None:
         raftq.current_job().emit("token")
 
 
-# How many to measure, and their function.
+# For each case, the number of items to measure, and a function that declares the job or workflow.
 CASES: Final[dict[str, tuple[int, Callable[[raftq.App], Any]]]] = {
     "kept job, result of 100 bytes": (100_000, lambda app: app.job(keep="1d")(kept)),
     "kept job, stream of 1,000 tokens": (10_000, lambda app: app.job(keep="1d")(streaming)),
@@ -51,7 +51,7 @@ CASES: Final[dict[str, tuple[int, Callable[[raftq.App], Any]]]] = {
 
 def usage_of(cluster: LocalCluster, folder: Path) -> list[int]:
     (path,) = folder.rglob("history.sqlite")
-    # The size of the file lags behind its write-ahead log.
+    # Ask SQLite for the size, because the file omits what is still in the write-ahead log.
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
         (history,) = database.execute(HISTORY_BYTES).fetchone()
     disk = directory_bytes(folder) - directory_bytes(path.parent)
@@ -66,7 +66,7 @@ async def slopes(cluster: LocalCluster, folder: Path, case: str, scale: float) -
         for _ in range(WARM_UP_SAMPLES + SAMPLES):
             await asyncio.gather(*[function.aenqueue() for _ in range(batch)])
             await until_idle(client, function.queue)
-            await client.history_stats()  # which writes the last records
+            await client.history_stats()  # this call flushes the last history records
             samples.append(usage_of(cluster, folder))
         if failed := await client.tasks(function.queue + "/err", limit=1):
             raise SystemExit(f"{case} has failed: {failed[0].err}")

@@ -43,9 +43,8 @@ def main() -> None:
     tasks = int(sys.argv[1]) if len(sys.argv) > 1 else TASKS
     rows = []
     for kind in KINDS:
-        with (
-            TemporaryDirectory() as folder
-        ):  # in this process, the snapshot would leave free memory
+        # Use new processes, because memory that an earlier measurement has freed would be reused and not counted.
+        with TemporaryDirectory() as folder:
             built, counted = in_new_process(build, kind, tasks, Path(folder))
             loaded = in_new_process(restore, Path(folder))
         note = (

@@ -1,8 +1,8 @@
-"""What fair scheduling gives a quick tenant beside two slow ones, and what a claim costs among 10,000 groups.
+"""Measure a quick tenant's throughput beside two slow tenants, and the cost of a claim among 10,000 groups.
 
 usage: tenants.py [--scale FRACTION]
 
-One worker with 10 slots serves a group with jobs of 50 ms, and two with jobs of 5 s. The claims run in the state machine
+A worker with 10 slots serves a group with jobs of 50 ms, and two with jobs of 5 s. The claims run in the state machine
 alone, and are measured in CPU time. The targets are 8 times the jobs and 0.9 times the claims of plain round robin.
 """
 

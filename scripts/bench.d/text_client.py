@@ -32,14 +32,14 @@ CA = os.environ.get("RAFTQ_CA", "")
 
 
 class Connection(asyncio.Protocol):
-    """Keeps ``slots`` cycles going. A slot's number is the rid of all its requests."""
+    """Keeps ``slots`` cycles in flight. Each slot uses its number as the request id."""
 
     def __init__(self, slots: int, end_s: float, value: bytes, queues: Iterator[bytes]) -> None:
         loop = asyncio.get_running_loop()
         self.done: asyncio.Future[None] = loop.create_future()
         self.cycles = 0
-        self.took_s: list[float] = []  # from request to reply, in slot 0
-        self._now_s = time.monotonic  # uvloop's own time goes in milliseconds
+        self.took_s: list[float] = []  # the latencies of the requests of slot 0
+        self._now_s = time.monotonic  # uvloop's clock has only millisecond resolution
         self._end_s = end_s
         self._open_slots = slots
         self._queues = queues

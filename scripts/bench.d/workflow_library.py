@@ -28,7 +28,7 @@ Call: TypeAlias = Callable[[int], Awaitable[Any]]
 
 
 class Calls(NamedTuple):
-    """Each returns its argument: the number of steps, the number of children, or the number of this update, from 1."""
+    """The workloads of one library. Each must return its argument: a step count, child count or update number."""
 
     steps: Call
     model_steps: Call
@@ -100,7 +100,7 @@ async def in_raftq() -> AsyncIterator[Calls]:
 
 @asynccontextmanager
 async def in_dbos() -> AsyncIterator[Calls]:
-    """Workflows run in their caller, which is faster than through a queue. An update is a message and an event."""
+    """Set up DBOS. Workflows run in their caller, which is faster than a queue. An update is a message and an event."""
     dbos = import_module("dbos").DBOS
     dbos(config={"name": "bench", "system_database_url": URL, "log_level": "ERROR"})
     step, model_step = dbos.step()(add), dbos.step()(revise)
@@ -139,7 +139,7 @@ async def in_dbos() -> AsyncIterator[Calls]:
 
 
 def restate_app() -> Any:
-    """An update is a call of a virtual object that changes its state."""
+    """Return the Restate application. An update is a call that changes the state of a virtual object."""
     restate = import_module("restate")
     flow, jobs = restate.Workflow("flow"), restate.Service("jobs")
     model_flow, counter = restate.Workflow("model_flow"), restate.VirtualObject("counter")
@@ -234,7 +234,7 @@ async def main() -> None:
             1e3 / await rate(calls.fan_out, lambda: CHILDREN, 1, 0),
         ]
         print(json.dumps(figures), flush=True)
-        os._exit(0)  # DBOS would wait for its counter, which never ends
+        os._exit(0)  # a normal exit would hang, because DBOS waits for the endless counter workflow
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The CPU time of the workers for one ``flow.map`` over 10,000 items, with one worker process and with four. Linux only.
+"""The workers' CPU time for one ``flow.map`` over 10,000 items, with one worker process and with four. Linux only.
 
 usage: workflow_map.py [--scale FRACTION]
 

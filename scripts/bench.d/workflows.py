@@ -44,7 +44,7 @@ QUANTITIES = (  # in the order in which ``workflow_library.py`` prints them
 )
 PROGRAM_S = 300.0
 LONG_STEPS = 100
-OLD_BYTES = 53_495  # a step at commit 45d30bb3, which wrote all earlier results again each time
+OLD_BYTES = 53_495  # bytes per step at commit 45d30bb3, where each step rewrote all results
 
 
 @contextmanager

@@ -34,7 +34,7 @@ MODELS: Final = Workload(
 )
 CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
 
-# By the heading in the manual, the other systems and the workloads. Each pair that was measured is a row.
+# For each heading in the manual, the compared systems and the workloads. Each measured pair becomes a table row.
 SECTIONS: Final = {
     "Job libraries on Redis": (
         ("Celery", "Dramatiq", "Taskiq"),
@@ -127,7 +127,7 @@ class Row(NamedTuple):
 
 
 def _rounded(value: float, digits: int) -> str:
-    """Return so many significant digits, without an exponent."""
+    """Format a value with ``digits`` significant digits, without an exponent."""
     value = float(f"{value:.{digits}g}")
     return f"{value:,.{max(0, digits - 1 - math.floor(math.log10(value)))}f}"
 
@@ -197,7 +197,7 @@ def pages() -> dict[str, str]:
     manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
-    # One pair at a time, so that a missing figure is an error, and cannot drop a row.
+    # Look up each pair separately, so that a missing figure raises an error instead of silently dropping its row.
     chosen = [row for pair in README_ROWS for row in _rows(medians, [pair])]
     brief = [row.cells()[:2] + row.cells()[3:] for row in chosen]
     readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)

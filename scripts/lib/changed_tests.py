@@ -13,7 +13,8 @@ from tests import tiers
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 ALWAYS: Final = "tests/unit/test_repository_conventions.py"
-# A file's tests are those of the first row that exists. "{}" is the name that follows the prefix, without ".py".
+# Pairs of a source prefix and a test path. A file uses the first matching pair whose test path exists. "{}" stands for
+# the name that follows the prefix, without ".py".
 TESTS_BY_PREFIX: Final = (
     ("client/raftq/app.py", "tests/unit/jobs/"),
     ("client/raftq/testing/", "tests/unit/jobs/"),

@@ -1,4 +1,4 @@
-"""Loopback ports for servers that are still to be started, and to be started again.
+"""Reserve loopback ports for servers that will be started, and perhaps restarted, later.
 
 A port that was free a moment ago can be taken by an outgoing connection, or by another process that checked at the same
 time. So these ports are below the ephemeral range (Linux: from 32768), and each process reserves its own block for its
@@ -27,7 +27,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_address() -> str:
-    """One of them, as ``HOST:PORT``."""
+    """Return a free loopback address, as ``HOST:PORT``."""
     return f"{_HOST}:{free_ports(1)[0]}"
 
 
@@ -35,7 +35,7 @@ class _Block:
     """The ports of one process."""
 
     def __init__(self, ports: range) -> None:
-        self._ports = deque(ports)  # the next to give is at the left
+        self._ports = deque(ports)  # the least recently used port comes first
 
     def take(self, count: int) -> list[int]:
         found: list[int] = []
@@ -53,7 +53,7 @@ class _Block:
 
 @cache
 def _block_of(_process: int) -> _Block:
-    """Keyed by process, since a fork would inherit its parent's block."""
+    """Reserve a block of ports. The cache is keyed by pid, so that a forked child gets a block of its own."""
     for first in range(_FIRST, _FIRST + _BLOCKS * _BLOCK, _BLOCK):
         hold = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         try:

@@ -21,13 +21,13 @@ class SlowProxy(CuttingProxy):
 
     async def _pass(self, writer: asyncio.StreamWriter, piece: bytes) -> None:
         loop = asyncio.get_running_loop()
-        # Pieces keep their order when the delay shrinks.
+        # Never deliver before the previous write, so that data stays in order when the delay shrinks.
         self._due_s = max(self._due_s + 1e-6, loop.time() + self.delay_s / 2)
         loop.call_at(self._due_s, writer.write, piece)
 
 
 class LocalCluster(ClusterProcess):
-    """Nodes n1, n2, … in a new folder; one of them is a standalone node."""
+    """Nodes n1, n2, … in a new folder. With a ``count`` of 1, the node is standalone."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class LocalCluster(ClusterProcess):
     ) -> None:
         """``program`` is a script to run in the place of ``raftqd``, and ``env`` has further variables."""
         folder.mkdir()
-        # Tests give their nodes the sources of this checkout, and a folder for secrets that all of them share.
+        # Override the defaults for tests, which use this checkout's sources and a shared folder for secrets.
         paths = [os.environ.get("PYTHONPATH", ""), *([str(program.parent)] if program else [])]
         env = {"PYTHONPATH": os.pathsep.join(paths), "XDG_CONFIG_HOME": str(folder), **(env or {})}
         module = program.stem if program else "raftq_cluster"

@@ -90,7 +90,7 @@ def _function(heading: str, member: Any, async_form: Any = None) -> Iterator[str
     function = function_of(member)
     is_property = isinstance(member, property | cached_property)
     yield from (heading + ("" if is_property else _arguments(function)), "")
-    # One of the two forms has the text, and the other refers to it.
+    # Of the sync and async forms, use the docstring that does not just refer to the other form.
     forms = [function, *([function_of(async_form)] if async_form else [])]
     yield from _docstring(min(forms, key=lambda f: (f.__doc__ or "").startswith("The same as")))
     returns = _definition(function).returns
@@ -161,7 +161,7 @@ def _field(name: str, statement: ast.stmt, following: ast.stmt, module: str) -> 
 
 
 class _WithoutOpen(ast.NodeTransformer):
-    """Replaces ``Open[Words]`` by its known words and ``str``."""
+    """Replaces the type hint ``Open[X]`` with ``X | str``."""
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
         if ast.unparse(node.value) == "Open":
@@ -201,7 +201,7 @@ def _tree(module: str) -> ast.Module:
 
 
 def _definition(value: Any) -> Any:
-    """Return the syntax tree of a class or function. Of overloads, that is the implementation."""
+    """Return the syntax tree of a class or function. For an overloaded function, return the implementation."""
     node: Any = _tree(value.__module__)
     for name in value.__qualname__.split("."):
         node = [child for child in node.body if getattr(child, "name", "") == name][-1]

@@ -11,16 +11,17 @@ import time
 from typing import Final
 
 READY: Final = "raftq ready "
-START_S: Final = 300.0  # it takes a second, and minutes with a million tasks or on a busy machine
+# The startup timeout. A node usually needs a second, but minutes with a million tasks or on a busy machine.
+START_S: Final = 300.0
 
 
 def without_settings() -> dict[str, str]:
-    """This environment without ``RAFTQ_…``: a node or a worker of ours must not follow the user's."""
+    """Return the environment without ``RAFTQ_…`` variables, so that child processes ignore the user's settings."""
     return {name: value for name, value in os.environ.items() if not name.startswith("RAFTQ_")}
 
 
 def first_line(process: "subprocess.Popen[bytes]", timeout_s: float = START_S) -> str:
-    """Read the first line of a child's stdout; what there is of it if the child ends or takes too long."""
+    """Read the first line of a child's stdout. Return a partial line if the child exits or the timeout passes."""
     pipe = process.stdout
     assert pipe is not None
     deadline = time.monotonic() + timeout_s
@@ -38,7 +39,7 @@ def first_line(process: "subprocess.Popen[bytes]", timeout_s: float = START_S) -
 
 
 def facts_of(line: str) -> dict[str, str]:
-    """Read ``raftq ready node=n1 http=… text=… …``; {} if it is no such line."""
+    """Parse the fields of ``raftq ready node=n1 http=… text=… …``. Return {} for any other line."""
     if not (line.startswith(READY) and line.endswith("\n")):
         return {}
     return dict(word.split("=", 1) for word in shlex.split(line)[2:])

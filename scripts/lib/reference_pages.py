@@ -148,7 +148,7 @@ def _requests(document: Json) -> Iterator[str]:
 
 
 def _parts(document: Json) -> Iterator[str]:
-    """Write the fields of the objects of which a request can have a list."""
+    """Yield a section with the fields of each object type that occurs in a list within a request."""
     schemas = document["components"]["schemas"]
     names = {
         field["items"]["$ref"].rpartition("/")[2]
@@ -286,7 +286,7 @@ def _options(params: Iterable[click.Parameter]) -> Iterator[str]:
 
 
 def main() -> None:
-    """Write all of them."""
+    """Write all generated pages."""
     (DOCS / "reference").mkdir(exist_ok=True)
     for path, text in pages():
         (DOCS / path).write_text(text, "utf-8")

@@ -16,9 +16,8 @@ _PROGRESS_EVERY = 10_000
 
 
 def _failed_seeds(seeds: list[int]) -> list[tuple[int, str]]:
-    both = itertools.chain(
-        seeds, [-seed for seed in seeds if seed % 7 == 0]
-    )  # again with large values
+    # Every seventh seed also runs negated, which selects large values.
+    both = itertools.chain(seeds, [-seed for seed in seeds if seed % 7 == 0])
     return [(seed, failure.check) for seed in both if (failure := run_seed(seed))]
 
 

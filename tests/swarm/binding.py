@@ -50,7 +50,8 @@ class Binder:
         self._other_shard = other_shard
         self._now_ms = 0
         self._new_ids = 0
-        self._sent: dict[str, Any] = {}  # by ``record_key``
+        # The last bound operation for each ``record_key``, which a ``Retry`` resends.
+        self._sent: dict[str, Any] = {}
         self.backup = self.importing = Export("empty", 0, [], "")
 
     def bind(self, operation: Any, now_ms: int) -> Any:
@@ -74,7 +75,7 @@ class Binder:
             and bound.header
         ):
             fingerprint = blake2b(repr(bound).encode(), digest_size=FINGERPRINT_BYTES).digest()
-            # Derived from the hash, so that shrinking an episode keeps the choice.
+            # A third of the modifications only deduplicate. The hash chooses them, so that shrinking keeps the choice.
             if type(bound) is op.Modify and fingerprint[0] % 3 == 0:
                 fingerprint = DEDUPLICATE
             if key := record_key_of(bound):

@@ -1,4 +1,7 @@
-"""Draw storage ceilings near the current usage, and check that usage stays below them and that work can still end."""
+"""Generate storage limits (ceilings) near the current usage, and check that the state machine enforces them.
+
+Deleting and cancelling tasks must still succeed when the store is full.
+"""
 
 from collections import Counter
 from itertools import starmap
@@ -37,7 +40,7 @@ def _inbox_ends(machine: Machine) -> Counter[str]:
 
 
 class CeilingDrawer:
-    """It has random numbers of its own, so that a change here leaves the other steps of a seed as they are."""
+    """Generates storage limits. Its separate random generator keeps the other steps of a seed stable."""
 
     def __init__(self, seed: int, machine: Machine) -> None:
         self._pick = Random(f"ceilings {seed}").choice
@@ -58,7 +61,7 @@ class CeilingDrawer:
 
 
 def run_checking_ceilings(handler: Any, machine: Machine, operation: Any) -> Outcome:
-    """Run an operation. If it is a modification, check it against what it was charged, and against its ceilings."""
+    """Run an operation. For a modification, check its growth against the predicted growth and the storage limits."""
     checker = _Checker(machine, op.Modify(*operation)) if operation[0] == op.MODIFY else None
     outcome: Outcome = handler(machine, operation)
     if checker is not None:
@@ -67,7 +70,7 @@ def run_checking_ceilings(handler: Any, machine: Machine, operation: Any) -> Out
 
 
 class _Checker:
-    """Create one before a modification, and call ``check`` after it."""
+    """Checks the storage that one modification adds. Create it before the modification, and call ``check`` after."""
 
     def __init__(self, machine: Machine, modify: op.Modify) -> None:
         self._machine = machine
@@ -81,7 +84,7 @@ class _Checker:
         self._cancelled = [machine.tasks[id_].row() for id_ in cancels if id_ in machine.tasks]
 
     def _credit_returns(self) -> None:
-        """A cancellation needs no space, even if a workflow returns for its undos from another prefix."""
+        """Exempt cancelled workflows that have returned from another prefix, to run their undos, from the limits."""
         for old in self._cancelled:
             task, logs = self._machine.tasks.get(old.id), self._machine.logs_of(old.id)
             home = prefix_of(old.origin)
@@ -92,7 +95,10 @@ class _Checker:
                 self._tasks[home] += 1
 
     def _credit_own_writes(self, outcome: Modified) -> int:
-        """Return the size of what needs no space: cancellations, outcomes without results, and links between uses of a key."""
+        """Exempt the state machine's own writes from the limits, and return their size in bytes.
+
+        These are cancellation messages, child outcomes (without their results), and links between tasks with one key.
+        """
         machine, before = self._machine, self._bytes.total()
         for id_ in _inbox_ends(machine) - self._inbox:
             for record in read(machine, id_, INBOX).trimmed(self._inbox[id_]).records:

@@ -1,6 +1,7 @@
 """Draw logs in which groups with long backlogs and unequal shares compete under rates, plans and batches.
 
-The swarm's episodes have so few tasks that different claim rules often choose the same ones. ``frozen`` adds these logs.
+Swarm episodes have so few tasks that a changed claim rule often picks the same task. So ``frozen`` adds these logs to
+the golden file.
 """
 
 from random import Random
@@ -14,7 +15,7 @@ from tests.support.state_machine.task_table import claim, modify
 def draw_log(seed: int) -> list[bytes]:
     """Return encoded entries. Each group arrives when the earlier ones have running tasks."""
     pick: Any = Random(seed).choice
-    limits_groups = seed % 2 == 0  # which rules out mixed batches
+    limits_groups = seed % 2 == 0  # with per-group limits, a batch cannot mix groups
     settings = op.Configure(op.CONFIGURE, (), "", "/a")._replace(
         order=pick(("fifo", "priority", "random")),
         rate=pick((None, "2/s", "9/s")),

@@ -21,9 +21,9 @@ from tests.swarm.episode import Episode, seed_of
 from tests.swarm.generator import Generator
 
 EPISODES: Final = 200
-LARGE_EPISODES: Final = 5  # further ones with large values
-CONTENDED_EPISODES: Final = 60  # the last ones, from ``contention``, after those from ``turns``
-OUTAGE: Final = b""  # in place of an entry
+LARGE_EPISODES: Final = 5  # additional episodes with large values
+CONTENDED_EPISODES: Final = 60  # episodes from ``contention``, which come last in the golden file
+OUTAGE: Final = b""  # marks a leader election in a list of encoded entries
 FIRST_NAMES: Final = VECTORS / "format_1.txt"  # the ``declared_names`` of the first format
 
 
@@ -57,7 +57,7 @@ def replay(log: list[bytes], log_format: int) -> Machine:
 
 
 def declared_names(declared: Any = Operation, field: str = "") -> set[str]:
-    """Return all operations with their parts, fields and words, in the form of ``Feature.names``."""
+    """Return the names of all operations, their parts, fields and enum values, in the form of ``Feature.names``."""
     if type(declared) is tuple:  # as in ``Annotated[str, ("a", "b")]``
         return set() if field == "ChangeSettings.fields" else {f"{field}={it}" for it in declared}
     if not (isinstance(declared, type) and hasattr(declared, "_fields")):

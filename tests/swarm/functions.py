@@ -31,7 +31,7 @@ _UNDECLARED: Final = Function(PLAIN_TASK, 0, 0, 0)
 
 
 class FunctionDrawer:
-    """It has random numbers of its own, so that other episodes stay as they are."""
+    """Generates operations on jobs. Its separate random generator keeps the other steps of a seed stable."""
 
     def __init__(self, seed: int, machine: Machine) -> None:
         self._pick: Any = Random(f"functions {seed}").choice
@@ -68,7 +68,7 @@ class FunctionDrawer:
 
 
 class FunctionChecker:
-    """Create it before an operation, and call ``check`` afterwards."""
+    """Checks job options for one operation. Create it before the operation, and call ``check`` afterwards."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -92,7 +92,7 @@ class FunctionChecker:
                     self._check_insert(insert, self._machine.tasks[insert.id].row())
 
     def check_completion(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
-        """Check where an accepted completion, which is the only change, has left its job."""
+        """Check that a completed job is kept, dead-lettered or deleted as its options say. ``modify`` has one change."""
         machine, change = self._machine, op.Change(*modify.changes[0])
         old, task = before[change.id], machine.tasks.get(change.id)
         fields, function = (
@@ -133,7 +133,8 @@ class FunctionChecker:
         expected = (WORKFLOW if has_journal else kind, own.keep_ms or function.keep_ms, expires_ms)
         is_right = (row.kind, found.keep_ms, found.expires_ms) == expected
         is_late = expires_ms and insert.arrival == op.AT and insert.ms < row.created
-        if not (row.after or options.after or found.key):  # those can be blocked
+        # Skip tasks with dependencies or a key, because they can be blocked.
+        if not (row.after or options.after or found.key):
             is_right = is_right and found.expires_from == (insert.ms if is_late else 0)
         if row.after:
             needs = "success" if kind and options.has_default_needs else own.after_needs

@@ -1,7 +1,7 @@
 """A machine that takes the general path wherever ``core`` has a fast one, and builds each lazy index at once.
 
 A restored machine has as few indexes as possible, and this one as many. So a rule that depends on the representation
-shows at its first use, without the history and the restart that would make two real nodes differ. ``core/DESIGN.md``
+fails at its first use. Real nodes would diverge only after particular operations and a restart. ``core/DESIGN.md``
 lists the representations.
 """
 
@@ -19,22 +19,22 @@ from raftq_cluster.core.tables.sorted_list import Deadlines
 
 
 def _claim(state: State, operation: Any) -> Outcome:
-    """Name each queue twice, because the fast path is for a single name."""
+    """Run a claim with each queue named twice, to avoid the fast path for a single queue."""
     claim = op.Claim(*operation)
     return Machine.handlers[op.CLAIM](state, claim._replace(queues=(*claim.queues, *claim.queues)))
 
 
 def _modify(state: State, operation: Any) -> Outcome:
-    """Add an empty ``More``, because the fast paths are for modifications without one."""
+    """Run a modification with an empty ``More``, which disables the fast paths."""
     modify = op.Modify(*operation)
-    # A completion has no fast path, and would take any ``More`` for a follow-up.
+    # Leave completions alone: they have no fast path, and treat any ``More`` as a follow-up write.
     if not (modify.more or any(map(is_completion, modify.changes))):
         modify = modify._replace(more=op.More())
     return Machine.handlers[op.MODIFY](state, modify)
 
 
 class GeneralMachine(Machine):
-    """Must have the same results and digests as any other machine."""
+    """A machine without fast paths. It must have the same results and digests as any other machine."""
 
     handlers: ClassVar = {**Machine.handlers, op.CLAIM: _claim, op.MODIFY: _modify}
 
@@ -43,7 +43,7 @@ class GeneralMachine(Machine):
     ) -> Queue:
         queue = super().queue_for(name, made_by_taskq, effective)
         queue.use_groups()
-        queue.is_sorted = False  # a queue with groups never sets it again
+        queue.is_sorted = False  # stays False, because only a queue without groups sets this flag
         if queue.deadlines is None:
             queue.deadlines = Deadlines()
             queue.can_expire = True

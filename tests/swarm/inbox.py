@@ -32,7 +32,7 @@ class _Before(NamedTuple):
 
 
 class _Sleep(NamedTuple):
-    """Where a workflow waits, and how much of its inbox it has read."""
+    """The queue and wake-up time of a suspended workflow, and how many inbox messages it has read."""
 
     queue: str
     at: int
@@ -48,16 +48,18 @@ def _home(row: TaskRow) -> str:
 
 
 class InboxChecker:
-    """Call ``check`` after each operation, and after the machine's own work at both ends of an entry."""
+    """Checks workflow inboxes. Call ``check`` after each operation, and at the start and end of each entry."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._before: dict[Task, _Before] = {}  # by object, because ids are reused
-        self._parents: dict[Task, Task] = {}  # of the children that have not ended
+        self._parents: dict[Task, Task] = {}  # the parent of each child that has not ended
         self._sleeps: dict[Task, _Sleep] = {}
-        self._delivered: dict[tuple[str, ...], tuple[str, int]] = {}  # see ``_is_repeat``
+        # For each signal, the workflow that has received it, and until when duplicates are dropped.
+        self._delivered: dict[tuple[str, ...], tuple[str, int]] = {}
         self._has_started_over = False
-        self.cancelled_through_inbox: list[str] = []  # the ids of workflows, in the last operation
+        # The ids of the workflows that the last operation has cancelled with an inbox message.
+        self.cancelled_through_inbox: list[str] = []
         self._is_settling = False  # whether the operation is TaskQ's ack, touch or nack
 
     def _served(self) -> list[Task]:
@@ -67,7 +69,7 @@ class InboxChecker:
         ]
 
     def start_over(self) -> None:
-        """Take the links and suspensions from the machine, which has other tasks now."""
+        """Reload the parent links and suspensions from the machine, after an import or a prefix move."""
         self._remember(self._served())
         self._delivered, self._has_started_over = {}, True
         self._parents = {
@@ -89,12 +91,12 @@ class InboxChecker:
             self._before[task] = _Before(task.row(), is_live, logs.inbox.end)
 
     def check(self, operation: Any, outcome: Any) -> None:
-        """Check what an operation has done to the tasks. Without one, time or deferred work has changed them."""
+        """Check the effects of an operation. If it is None, check the effects of time and deferred work."""
         self.cancelled_through_inbox = []
         if self._machine.import_progress is not None:
             return
         tasks = self._served()
-        # Without logs, only a suspension is possible, and a modification that deletes the last workflow.
+        # Skip the checks if no workflow can be involved. A modification may just have deleted the last workflow.
         if self._machine.logs or self._sleeps or isinstance(outcome, Modified) or self._parents:
             self._check(tasks, operation, outcome)
         self._remember(tasks)
@@ -143,7 +145,10 @@ class InboxChecker:
     def _is_repeat(
         self, modify: op.Modify, post: op.Post, id_: str, messages: list[tuple[Task, LogRecord]]
     ) -> bool:
-        """Return whether an accepted post has rightly stored nothing. Require that no repeat reaches another workflow."""
+        """Return whether an accepted signal was correctly dropped as a duplicate.
+
+        Also check that a duplicate is not delivered to a second workflow.
+        """
         if post.id or not post.signal_id:
             return False
         sender, now_ms = op.header_of(modify).token.removeprefix(op.UNLIMITED), self._machine.now_ms
@@ -164,7 +169,7 @@ class InboxChecker:
     # --- children --------------------------------------------------------------------------------
 
     def _is_revived_after(self, parent: Task, child: Task, modify: op.Modify) -> bool:
-        """Return whether a parent had still ended at its child's change, because changes are applied in order."""
+        """Return whether ``modify`` changes a finished parent only after its child. Changes are applied in order."""
         ids = [change[0] for change in modify.changes]
         later = ids[ids.index(child.id) + 1 :] if child.id in ids else []
         return parent.id in later and role_of(self._before[parent].row.queue) == "done"
@@ -247,11 +252,13 @@ class InboxChecker:
             else:
                 # A child's end in the same modification wakes the task first, and the change then delays it.
                 is_delayed_again = task in woken and id_ in timed
-                if getattr(options, "after", ()) or is_delayed_again:  # even with its old time
+                # These changes end the suspension even if the task's arrival time stays the same.
+                if getattr(options, "after", ()) or is_delayed_again:
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
                 if not is_read and (id_, "journal") in [it[:2] for it in op.more_of(modify).trims]:
-                    is_read = options.seen < self._before[task].inbox_end  # a restart
+                    # A trim of the journal restarts the workflow, which may leave messages unread.
+                    is_read = options.seen < self._before[task].inbox_end
                 require(is_read, "a write ignores an unread message", options, self._before[task])
 
     def _check_sleeps(self) -> None:
@@ -310,7 +317,7 @@ class InboxChecker:
 
 
 def _is_ended_by_rule(task: Task, row: TaskRow, modify: op.Modify) -> bool:
-    """Return whether the machine may take a live workflow out of its queue, for a reason that its owner has chosen."""
+    """Return whether a live workflow has left its queue for a valid reason, such as replacement or expiry."""
     old, new = OptionalFields(*row.optional), OptionalFields(*task.shared.optional)
     keys = [
         (insert.queue, key_of(insert.optional)) for insert in starmap(op.Insert, modify.inserts)

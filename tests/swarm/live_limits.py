@@ -1,4 +1,4 @@
-"""Check which workflows count toward their queue's limits, and what a later use of its key does to a workflow."""
+"""Check which workflows count toward their queue's limits, and what happens when a workflow's key is reused."""
 
 from collections.abc import Iterable
 from itertools import starmap
@@ -18,7 +18,7 @@ def batch_of(row: TaskRow) -> int:
 
 
 def count_running(tasks: Iterable[Task]) -> int:
-    """Return how many slots of a limit the tasks of one queue take: one for each batch, and each other running task."""
+    """Return how many concurrency slots these tasks occupy: one per batch, and one per other running task."""
     running = [task for task in tasks if task.is_held() or task.shared.started]
     return len({batch_of(task.row()) or task for task in running})
 
@@ -40,20 +40,20 @@ class _Before(NamedTuple):
     """A task as of the last check."""
 
     row: TaskRow
-    counts: bool  # toward the limits
+    counts: bool  # whether the task counts toward its queue's limits
     has_journal: bool
     goes_on: bool
 
 
 class LiveLimitChecker:
-    """Call ``check`` after each operation, and after the machine's own work at both ends of an entry."""
+    """Checks started workflows. Call ``check`` after each operation, and at the start and end of each entry."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._before: dict[Task, _Before] = {}  # by object, because ids are reused
 
     def start_over(self) -> None:
-        """Accept the tasks as they are, after an import or a move. Other checks compare these with their source."""
+        """Record the current tasks as the baseline for the next check."""
         machine, self._before = self._machine, {}
         for task in machine.tasks.values():
             if (task.id in machine.logs or task.is_held()) and machine.find_task(task.id):
@@ -63,7 +63,7 @@ class LiveLimitChecker:
                 self._before[task] = _Before(row, counts, has_journal, goes_on(machine, row))
 
     def check(self, operation: Any, outcome: Any) -> None:
-        """Check what an operation has done to the tasks. Without one, time or deferred work has changed them."""
+        """Check the effects of an operation. If it is None, check the effects of time and deferred work."""
         machine = self._machine
         if machine.import_progress is not None:
             return
@@ -111,7 +111,7 @@ class LiveLimitChecker:
                 )
 
     def _check_end_by_change(self, task: Task, change: op.Change) -> None:
-        """Check that a workflow which a change does not end, but the machine does as replaced, has failed permanently."""
+        """Check that a change makes the machine end a replaced workflow only if that workflow cannot continue."""
         old, options = self._before[task].row, op.ChangeOptions(*change.options)
         fields, queue = OptionalFields(*old.optional), change.queue or old.queue
         if not fields.replaced or options.cancel or "gc=0" in old.queue or "gc=0" in queue:

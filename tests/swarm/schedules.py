@@ -1,4 +1,4 @@
-"""Check that only the scheduler writes schedules, and that the indexes for it are right."""
+"""Check that only the scheduler writes schedules, and that the scheduler's indexes are correct."""
 
 from random import Random
 from typing import Any, Final
@@ -16,14 +16,14 @@ _SCHEDULER: Final = op.RequestHeader(is_scheduler=True)
 
 
 class ScheduleDrawer:
-    """It has random numbers of its own, so that other episodes stay as they are."""
+    """Generates writes to schedules. Its separate random generator keeps the other steps of a seed stable."""
 
     def __init__(self, seed: int, machine: Machine) -> None:
         self._pick: Any = Random(f"schedules {seed}").choice
         self._machine = machine
 
     def entry(self) -> Entry:
-        """Write a schedule as the scheduler does, or try that and more as a client."""
+        """Return an entry that writes a schedule, either as the scheduler or as a client, which must be refused."""
         pick, tasks = self._pick, self._machine.tasks.values()
         id_ = pick([task.id for task in tasks if task.queue.name == SCHEDULES] or ["a"])
         other = pick([task.id for task in tasks] or ["a"])
@@ -48,7 +48,7 @@ class ScheduleDrawer:
 def check_writer(
     machine: Machine, operation: Any, before: dict[str, TaskRow], after: dict[str, TaskRow]
 ) -> None:
-    """Require that a client has at most deleted schedules."""
+    """Check that a client's operation has not created or changed a schedule. Clients may only delete them."""
     if operation[0] in (op.CLAIM, op.MODIFY) and op.header_of(operation).is_scheduler:
         return
     for id_, row in after.items():
@@ -59,7 +59,7 @@ def check_writer(
 
 
 def check_indexes(machine: Machine) -> None:
-    """Compare the queues of schedules and the open runs with the tasks."""
+    """Compare the indexes of schedule queues and of unfinished runs with a recount from the tasks."""
     tasks = sorted(machine.tasks.values(), key=lambda task: task.seq)
     names = {name for name in machine.queues if name == SCHEDULES}
     require(set(machine.schedule_queues) == names, "the index of schedule queues differs")

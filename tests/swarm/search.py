@@ -22,7 +22,7 @@ class Failure(NamedTuple):
 
 
 def run_steps(steps: Iterable[Step], episode: Episode | None = None) -> Failure | None:
-    """Run an episode, and return how it has failed."""
+    """Run an episode, and return its failure, or None if it passes."""
     done: list[Step] = []
 
     def recorded() -> Iterator[Step]:
@@ -41,7 +41,7 @@ def run_steps(steps: Iterable[Step], episode: Episode | None = None) -> Failure 
 
 
 def run_seed(seed: int, episode: Episode | None = None) -> Failure | None:
-    """Generate and run the episode of a seed. That of a negative seed has large values, which come in small parts."""
+    """Generate and run the episode of a seed. With a negative seed, values are uploaded in parts, like large ones."""
     episode = episode or Episode()
     first = [PartSize((2, 5, 20)[seed // 3 % 3])] if seed < 0 else []
     steps = Generator(abs(seed), episode.primary).steps()

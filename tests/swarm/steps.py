@@ -17,13 +17,13 @@ class Entry(NamedTuple):
 
 
 class Retry(NamedTuple):
-    """In place of an operation: resend the last one that had this idempotency key."""
+    """A placeholder operation that resends the last operation with this idempotency key."""
 
     key: str
 
 
 class ByTeam(NamedTuple):
-    """In place of an operation: send it with a team's token. ``masks`` are its permissions; see ``team_tokens``."""
+    """Wraps an operation to send it with a team's token. ``masks`` are its permissions; see ``team_tokens``."""
 
     masks: tuple[int, ...]
     operation: Any
@@ -44,7 +44,7 @@ class Migrate(NamedTuple):
 
 
 class Backup(NamedTuple):
-    """Export the primary, for later ``Import`` operations. Unless it is 0, ``forgery`` is a seed to corrupt the file."""
+    """Export the primary, for later ``Import`` operations. A nonzero ``forgery`` is a seed to corrupt the file."""
 
     forgery: int = 0
 
@@ -60,13 +60,13 @@ class UseDisk(NamedTuple):
 
 
 class ChunkSize(NamedTuple):
-    """Seal the tails of logs at this size."""
+    """Set the size at which the newest records of a task's log are sealed into a chunk."""
 
     size_bytes: int
 
 
 class PartSize(NamedTuple):
-    """From now on, treat values as large: operations come in parts of this size, and some changes set a job's header."""
+    """From now on, treat values as large, and upload operations in parts of this size."""
 
     size_bytes: int
 
@@ -106,7 +106,7 @@ def require(condition: object, check: str, *evidence: object) -> None:
 
 
 def is_finished(row: TaskRow) -> bool:
-    return "gc=0" in row.queue  # also in the dead-letter queue of such a queue
+    return "gc=0" in row.queue  # matches a done queue, and also its dead-letter queue
 
 
 def describe(value: Any) -> str:

@@ -21,7 +21,7 @@ _MARKS: Final = ("", "", "", "", RETRY, DISCARD, "keep")
 
 
 class StreamDrawer:
-    """It has random numbers of its own, so that episodes without streams stay as they are."""
+    """Generates writes to streams. Its separate random generator keeps the other steps of a seed stable."""
 
     def __init__(self, seed: int, machine: Machine) -> None:
         self._pick: Any = Random(f"streams {seed}").choice
@@ -66,10 +66,10 @@ class StreamChecker:
         self._machine = machine
 
     def start_over(self) -> None:
-        """Accept the streams as they are, after an import or a move."""
+        """Record the current streams as the expected ones, after an import or a prefix move."""
         machine = self._machine
         tasks = [machine.tasks[id_] for id_ in machine.logs if machine.find_task(id_)]
-        # By the object, because ids are reused.
+        # Keyed by the task object, because ids are reused.
         self._expected = {task: list(read(machine, task.id, STREAM).records) for task in tasks}
         self._in_claim = {
             task: machine.logs[task.id].stream.end - machine.logs[task.id].attempt_start
@@ -78,7 +78,7 @@ class StreamChecker:
         self._tasks = dict(machine.tasks)
 
     def check(self, operation: Any, outcome: Outcome | None, before: dict[str, TaskRow]) -> None:
-        """Follow an operation, or the passing of time if it is None."""
+        """Update the model for an operation (None: only time has passed), and compare all streams with it."""
         machine = self._machine
         if machine.import_progress is not None:
             return
@@ -118,7 +118,7 @@ class StreamChecker:
             self._in_claim[task] = 0 if emit.mark == "keep" else count + len(records)
 
     def _check_removal(self, operation: Any, row: TaskRow) -> None:
-        """Only a client that does not complete a task may remove its stream within five minutes of its end."""
+        """Check that a stream survives its task's completion, and is not collected within five minutes of it."""
         if operation is None or operation[0] == op.COLLECT:
             is_old = is_finished(row) and row.modified + _KEEP_MS <= self._machine.now_ms
             require(is_old or "/gc=1" in row.queue, "a stream is collected too early", row)
@@ -127,7 +127,7 @@ class StreamChecker:
             require(not is_completed, "a stream is deleted with the end of its job", row)
 
     def _check_key(self, operation: Any, task: Task, row: TaskRow) -> None:
-        """A task that is only kept for its stream has no key."""
+        """Check that a task which is kept only for its stream has released its key."""
         kind = None if operation is None else operation[0]
         is_deleted = kind == op.MODIFY and any(task.id == it[0] for it in operation[5])
         if is_deleted or (kind == op.COLLECT and task.at != row.at):

@@ -42,14 +42,14 @@ def read(machine: Machine, id_: str, name: str) -> Log:
 
 
 class LogChecker:
-    """Raises ``ViolationError`` if a log of ``machine`` changes other than the modifications say."""
+    """Raises ``ViolationError`` if a task's journal or inbox differs from the accepted appends and trims."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._expected: dict[tuple[Task, str], Log] = {}  # by the object, because ids are reused
 
     def start_over(self) -> None:
-        """Accept the logs as they are, after an import or a move. Other checks compare these with their source."""
+        """Record the current logs as the expected ones, after an import or a prefix move."""
         self._expected = self._read_all()
 
     def _read_all(self) -> dict[tuple[Task, str], Log]:
@@ -64,7 +64,7 @@ class LogChecker:
         }
 
     def note(self, modify: op.Modify, outcome: Outcome, before: dict[str, TaskRow]) -> None:
-        """Check that the caller of an accepted modification may write, and expect its trims and appends."""
+        """Check that the caller of an accepted modification may write, and apply its trims and appends to the model."""
         if not isinstance(outcome, Modified):
             return
         machine, more = self._machine, op.more_of(modify)

@@ -12,9 +12,12 @@ from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.access.permissions import Caller, authorize
 from raftq_cluster.service.quotas.storage import StorageQuotas
 
-FUNCTIONS: Final = ("/a/f", "/a/g", "/b/f")  # each mask is for all queues and namespaces of one
-_TEAM: Final = "team "  # followed by its masks, so that a checker needs no other state
-_QUOTAS: Final = StorageQuotas(cast("Any", None), 0)  # with few caps, it does not ask the backend
+# A team has one permission mask for each of these functions. It covers the function's queues and namespaces.
+FUNCTIONS: Final = ("/a/f", "/a/g", "/b/f")
+# A team's token name is this prefix followed by its masks, so that a checker can read the permissions from the name.
+_TEAM: Final = "team "
+# The backend is None, because ``StorageQuotas`` does not query it with so few caps.
+_QUOTAS: Final = StorageQuotas(cast("Any", None), 0)
 _QUOTAS.enable({prefix: Cap(max_stored_bytes=2**20) for prefix in "ab"})
 
 
@@ -22,7 +25,8 @@ def admitted(masks: tuple[int, ...], operation: Any) -> Any:
     """Return an operation as it enters the log, or a ``Tick`` if it is refused."""
     name = _TEAM + " ".join(map(str, masks))
     grants = [(f"{it}*", mask) for it, mask in zip(FUNCTIONS, masks, strict=True)]
-    if hasattr(operation, "header"):  # some would go without one, and the checker needs the name
+    # The checker needs the token name, which ``authorize`` does not add to every operation.
+    if hasattr(operation, "header"):
         operation = op.with_header(operation, token=name)
     authorized = authorize(Caller(name, grants, name), operation)
     return op.Tick() if isinstance(authorized, Refused) else _QUOTAS.with_ceilings(authorized)

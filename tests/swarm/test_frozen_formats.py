@@ -35,7 +35,7 @@ def test_golden_snapshots_restore_the_same_states(log_format: int) -> None:
 
 
 def test_max_debts_is_frozen() -> None:
-    """A golden log that reaches this limit would be too large."""
+    """Pin the limit directly, because a golden log that reaches it would be too large."""
     assert MAX_DEBTS == 10_000
 
 

@@ -51,7 +51,7 @@ from tests.swarm.teams import DRAWERS, TeamDrawer
 
 pytestmark = pytest.mark.slow
 SAMPLE = 600  # episodes
-LARGE_SAMPLE = 20  # further ones with large values
+LARGE_SAMPLE = 20  # additional episodes with large values
 
 
 def declared_fields(declared: Any) -> Iterator[str]:
@@ -73,7 +73,7 @@ def declared_fields(declared: Any) -> Iterator[str]:
 
 
 def used_fields(value: Any) -> Iterator[str]:
-    """Yield the names of ``declared_fields`` that a value has, for fields that are neither empty nor at their default."""
+    """Yield the fields of a value that are neither empty nor at their default, named as in ``declared_fields``."""
     if hasattr(value, "_fields"):
         yield type(value).__name__
         for name, item in value._asdict().items():
@@ -595,7 +595,8 @@ def first_failure(check: str, seed: int) -> Failure:
 @pytest.mark.weekly
 def test_swarm_catches_mutant(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     *mutation, check, seed = MUTANTS[name]
-    if not check.startswith("the demand"):  # that check would catch some bugs before any claim does
+    # Disable the demand check, which would otherwise catch some mutants before the check under test does.
+    if not check.startswith("the demand"):
         monkeypatch.setattr(SchedulingModel, "check_demand", lambda _self: None)
     mutate(monkeypatch, *mutation)
     assert first_failure(check, seed).steps
@@ -604,7 +605,7 @@ def test_swarm_catches_mutant(monkeypatch: pytest.MonkeyPatch, name: str) -> Non
 def test_run_steps_catches_import_that_forgets_refusals_by_blocks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Too few seeds draw such an episode for ``MUTANTS``."""
+    """This mutant has a handwritten episode, because too few seeds generate one that catches it."""
     refused = [modify(deletes=[op.Delete("gone", 0)], key=key) for key in "abcde"]
     steps: list[Step] = [
         Limit("idempotency.MAX_EXPIRED", 4),
@@ -643,11 +644,12 @@ def test_shrink_keeps_the_grants_of_a_team(monkeypatch: pytest.MonkeyPatch) -> N
         mutate(mutated, *mutation)
         small = shrink(first_failure(check, seed))
     assert ByTeam.__name__ in small.report()
-    assert run_steps(small.steps) is None  # so the bug causes the failure, and not a lack of checks
+    # Without the mutation the episode passes, so shrinking has not just bypassed the authorization.
+    assert run_steps(small.steps) is None
 
 
 def test_apply_leaves_no_reference_cycles() -> None:
-    episodes = []  # they stay alive, because a whole state does have cycles
+    episodes = []  # keep the episodes alive, because a discarded machine is cyclic garbage
     with no_cyclic_garbage("raftq_cluster"):
         for seed in range(40):
             episodes.append(episode := _EpisodeThatKeepsReplicas())

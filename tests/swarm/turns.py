@@ -1,6 +1,7 @@
-"""Draw logs in which the tasks of competing groups run, fail, snooze and return, so that places and shares decide claims.
+"""Draw logs in which the tasks of competing groups run, fail and snooze, so that fair scheduling decides the claims.
 
-In the logs of ``contention`` no run ends, and the swarm's episodes have too few tasks. ``frozen`` adds these logs.
+``frozen`` adds these logs to the golden file, because no task finishes in the logs of ``contention``, and swarm
+episodes have too few tasks.
 """
 
 from random import Random
@@ -83,7 +84,7 @@ def _start_and_release(*workflows: TaskRow) -> op.Modify:
 
 
 def _many_woken_workflows() -> list[bytes]:
-    """Claim from a backlog beside more than ``KEPT_TURNS`` woken workflows."""
+    """Return a log that claims from a queue with new workflows and more than ``KEPT_TURNS`` woken ones."""
     store = _Store()
     inserts = [op.Insert("/a", f"t{number}", kind=WORKFLOW) for number in range(7 * KEPT_TURNS)]
     store.do(modify(inserts=inserts))
@@ -93,7 +94,7 @@ def _many_woken_workflows() -> list[bytes]:
 
 
 def _many_short_workflows() -> list[bytes]:
-    """End more than ``KEPT_TURNS`` workflows in their first run, and claim from a backlog beside woken ones."""
+    """Return a log that ends over ``KEPT_TURNS`` workflows in their first run, and then claims new and woken ones."""
     store = _Store()
     inserts = [op.Insert("/a", f"t{number}", kind=WORKFLOW) for number in range(2 * KEPT_TURNS)]
     store.do(modify(inserts=inserts))
@@ -116,7 +117,7 @@ def _woken_in_batch_queue() -> list[bytes]:
 
 
 def _many_debts() -> list[bytes]:
-    """End a run that pays more debts than it may delete."""
+    """Return a log in which one long run repays the worker-time debts of more groups than one run may clean up."""
     store = _Store()
     store.do(modify(inserts=[op.Insert("/a", it, group=it) for it in map(str, range(20))]))
     slow, *quick = store.do(claim("/a", limit=6, lease_ms=LONG_MS)).tasks

@@ -43,9 +43,9 @@ def unpacked(commit: str | None) -> Iterator[dict[str, str]]:
             archive = ["git", "-C", str(ROOT), "archive", commit]
             packed = subprocess.run(archive, check=True, stdout=subprocess.PIPE).stdout
             subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
-            # It has the installations of other systems.
+            # Share this checkout's .venv, where the compared systems are installed.
             (source / ".venv").symlink_to(ROOT / ".venv")
-        # ``bench_table`` has been in scripts/ and in scripts/lib/.
+        # Search for ``bench_table``, because older commits have it in scripts/ instead of scripts/lib/.
         (table,) = source.glob("scripts/**/bench_table/programs.py")
         scripts = str(table.parents[1])
         yield {"PYTHONPATH": os.pathsep.join([f"{source}/client", f"{source}/cluster", scripts])}

@@ -20,16 +20,16 @@ class Program:
     file: str
     arguments: tuple[str, ...] = ()
     listener: Listener = Listener.NONE
-    waiting: int = 0  # tasks in the node before it begins
+    waiting: int = 0  # tasks that are inserted before the program starts
     nodes: int = 1
-    is_long: bool = False  # then it is run once, whatever --runs says
+    is_long: bool = False  # a long program runs only once, whatever --runs says
     takes_scale: bool = False  # it has the option --scale
     is_portable: bool = False  # it uses only the public API, so --beside runs it with both versions
     takes_beside: bool = False  # it has the option --beside, and compares the versions itself
 
 
 def with_options(program: Program, scale: float, beside: str | None) -> Program:
-    """Return the program with those of the options ``--scale`` and ``--beside`` that it has."""
+    """Return the program with ``--scale`` and ``--beside`` added to its arguments, if it accepts them."""
     arguments = program.arguments
     if program.takes_scale:
         arguments += ("--scale", str(scale))

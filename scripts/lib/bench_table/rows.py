@@ -1,4 +1,4 @@
-"""Figures: several runs of one thing become a row; rows become a table, or are compared with a baseline."""
+"""Combine the runs of each benchmark figure into a row, and print the rows or compare them with a baseline."""
 
 import json
 import statistics
@@ -35,7 +35,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One thing, measured several times."""
+    """The samples of one figure from several runs."""
 
     samples: Sequence[Sample]
 
@@ -63,7 +63,7 @@ class Row:
         )
 
     def falls_behind(self, baseline: float, ratio: float) -> bool:
-        """Return whether the median is worse than ``ratio`` times as good as the baseline."""
+        """Return whether performance is below ``ratio`` times the baseline, whichever direction is better."""
         if self.samples[0].figure.better == "higher":
             return self.median < baseline * ratio
         return self.median * ratio > baseline

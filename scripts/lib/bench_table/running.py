@@ -25,7 +25,7 @@ from local_cluster import LocalCluster
 from process_usage import cpu_s
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "bench.d"
-PROGRAM_S: Final = 3_600.0  # the slowest records seven million jobs
+PROGRAM_S: Final = 3_600.0  # the time limit of a program; the slowest runs seven million jobs
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
 _BUSY: Final = (1, 2, 3, 6, 7, 8)  # fields of /proc/stat: user nice system irq softirq steal

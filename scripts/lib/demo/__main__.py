@@ -23,7 +23,7 @@ from ready_line import without_settings
 
 TOP: Final = 20
 NODES: Final = 3
-# The declared encoding does not have this byte: Python itself could not read the file.
+# A source file with a byte that is invalid in its declared encoding, so that every attempt to parse it fails.
 POISON: Final = b"# coding: ascii\nname = '\xff'\n"
 
 
@@ -39,7 +39,8 @@ def main() -> int:
     )
     keep = parser.parse_args().keep
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda number, _: sys.exit(128 + number))  # after cleaning up
+        # Exit through ``SystemExit``, so that the cleanup below runs.
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
     with ExitStack() as clean_up:
         folder = Path(tempfile.mkdtemp(prefix="raftq-demo-"))
         clean_up.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -90,7 +91,7 @@ async def lose_leader(cluster: LocalCluster, url: str) -> None:
 
 
 def agree(cluster: LocalCluster) -> bool:
-    """Ask every node, by itself, for every task that is left."""
+    """Return whether all nodes, each queried separately, report the same remaining tasks."""
     seen = [asyncio.run(everything(address)) for address in cluster.addresses()]
     holds = bool(seen[0]) and all(tasks == seen[0] for tasks in seen)
     what = f"all three nodes have the same {len(seen[0])} tasks, version by version"
@@ -132,7 +133,7 @@ def report(finished: job.Finished) -> None:
     say(f"\nThe {TOP} most used identifiers of {len(result.counts):,}, in {result.files} files:")
     for name, count in top(result.counts, TOP):
         say(f"{count:8,}  {name}")
-    # Each merge takes some partial results and leaves one; all but the last one are taken.
+    # There is one task per file, and one per partial result of a file or merge. The final result is not processed.
     tasks = result.files + result.files + result.merges - 1
     say(
         f"\n{tasks} tasks done in {finished.took_s:.1f} s, {tasks / finished.took_s:.0f} a second:"
@@ -170,7 +171,7 @@ def verify(finished: job.Finished, good: list[Path], poisoned: Path) -> bool:
 
 
 def how_to_look_around(cluster: LocalCluster, folder: Path) -> str:
-    """What to type next."""
+    """Return instructions for exploring the cluster that ``--keep`` leaves running."""
     url = cluster.text_url()
     raftq = Path(sys.executable).with_name("raftq")
     pids = " ".join(str(node.pid) for node in cluster.nodes.values())

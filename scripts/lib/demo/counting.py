@@ -1,4 +1,4 @@
-"""Counts identifiers and merges counts: the work itself, which knows no queue."""
+"""Count identifiers and merge the counts. This is the demo's actual work, and uses no queue."""
 
 import keyword
 import os
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-# Not indexed: what others installed, and the library's own tests, which are half of it and hold
+# Folders to skip: third-party packages, and the standard library's tests, which are half of its size and contain
 # files that are broken on purpose.
 LEFT_OUT = frozenset({"site-packages", "dist-packages", "test", "tests", "__pycache__"})
 
@@ -34,7 +34,7 @@ def identifiers(path: Path) -> Counter[str]:
     Raises:
         SyntaxError, UnicodeDecodeError, tokenize.TokenError, OSError: it cannot be read as Python.
     """
-    with tokenize.open(path) as source:  # tokenize.tokenize() lets bytes pass that are no text
+    with tokenize.open(path) as source:  # unlike tokenize.tokenize(), this rejects invalid bytes
         return Counter(
             token.string
             for token in tokenize.generate_tokens(source.readline)

@@ -24,7 +24,7 @@ MAPPERS: Final = 3
 REDUCERS: Final = 2
 POLL_S: Final = 0.1
 POLLS_PER_LINE: Final = 8
-TIME_LIMIT_S: Final = 150.0  # the library takes a tenth of it on two cores
+TIME_LIMIT_S: Final = 150.0  # the job takes about a tenth of this on two cores
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -42,7 +42,7 @@ class Progress:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Finished:
-    """How it ended."""
+    """The outcome of the demo job."""
 
     result: Partial
     dead_lettered: Sequence[Task]
@@ -51,8 +51,8 @@ class Finished:
 
     @property
     def lost_leases(self) -> int:
-        """How often a lease expired on a file, counted or dead-lettered."""
-        # Each failed attempt of a dead-lettered task had a claim; the other claims led to nothing.
+        """How many leases on files have expired, including on files that were dead-lettered."""
+        # Each failed attempt of a dead-lettered task used one claim. Its other claims ended in an expired lease.
         failed = sum(task.claims - task.attempt for task in self.dead_lettered)
         return self.result.lost_leases + failed
 
@@ -83,7 +83,7 @@ async def run(
             monitor = Monitor(client, pool, len(paths), say)
             await monitor.insert(paths[: len(paths) // 10])
             await monitor.until(lambda progress: not progress.waiting)
-            # Its waiting claim now gets a file that it cannot finish, however slow this process is.
+            # Freeze the idle mapper before inserting more, so that its waiting claim gets a file that it cannot finish.
             victim.freeze()
             await monitor.insert(paths[len(paths) // 10 :])
             abandoned = await kill_at_work(client, pool, victim)
@@ -125,7 +125,7 @@ class Monitor:
         self._inserted += len(paths)
 
     async def until(self, is_reached: Callable[[Progress], bool]) -> None:
-        """Wait until the queues are as wanted; fails if a worker dies meanwhile."""
+        """Poll the queues until ``is_reached`` returns True. Raises ``WorkerDiedError`` if a worker dies meanwhile."""
         polls = 0
         while not is_reached(progress := await poll(self._client)):
             self._pool.check()
@@ -157,7 +157,7 @@ async def kill_at_work(client: AsyncClient, pool: WorkerPool, worker: WorkerProc
     """Kill a worker at a moment when it holds a task; return what it held.
 
     It is frozen first, so that it does not finish while we look, and resumed if it holds nothing.
-    Gives nothing if the files have run out before.
+    Returns an empty list if no files are left.
     """
     while True:
         worker.freeze()
@@ -172,8 +172,8 @@ async def kill_at_work(client: AsyncClient, pool: WorkerPool, worker: WorkerProc
 async def still_held(client: AsyncClient, worker: WorkerProcess) -> list[Task]:
     """What a frozen worker holds, and will hold until its lease expires.
 
-    It may have sent a task's end just before it froze. A modify that only depends comes after that in
-    the log, and fails if the task has another version by then.
+    The worker may have sent a commit just before it froze. To detect that, send a modify that only depends on the
+    tasks: it follows the commit in the log, and fails if a task has changed.
     """
     held = await client.tasks(FILES, claimant=worker.name)
     try:

@@ -20,7 +20,7 @@ RETRY_MS: Final = 100
 
 
 def count(task: Task) -> Modification:
-    """Count one file. The task's deletion is the worker's part."""
+    """Count the identifiers of one file. The worker deletes the task when it commits the result."""
     partial = Partial(
         files=1,
         lost_leases=task.expired_leases,  # of mappers that were killed

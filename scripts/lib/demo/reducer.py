@@ -17,7 +17,7 @@ from demo.queues import LEASE_MS, PARTIALS
 from raftq import AsyncClient, DependencyError, Insert, Task
 
 FAN_IN: Final = 16  # parts in one merge: 600 files take about 40 merges
-# How long to wait for more parts. Not the same for all: of two reducers that hold one part each, one
+# The range of the time to wait for more parts. The time is random, because if two reducers hold one part each, one
 # must give up first and leave its part to the other.
 WAIT_S: Final = (0.2, 0.6)
 

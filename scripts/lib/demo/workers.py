@@ -1,4 +1,4 @@
-"""Worker processes: started, frozen, killed, stopped. Knows process ids, nothing of tasks."""
+"""Start, freeze, kill and stop the demo's worker processes."""
 
 import signal
 import subprocess
@@ -9,7 +9,7 @@ from typing import Final, Self
 from ready_line import without_settings
 
 SCRIPTS: Final = Path(__file__).resolve().parents[1]
-STOP_S: Final = 15.0  # a worker finishes what it holds: a file, a merge
+STOP_S: Final = 15.0  # time for a stopping worker to finish its current file or merge
 
 
 class WorkerDiedError(Exception):
@@ -17,7 +17,7 @@ class WorkerDiedError(Exception):
 
 
 class WorkerProcess:
-    """One mapper or reducer. Its name is the claimant of what it claims."""
+    """One mapper or reducer process. It uses ``name`` as its claimant."""
 
     def __init__(self, role: str, name: str, url: str, log_dir: Path) -> None:
         self.name = name
@@ -29,7 +29,8 @@ class WorkerProcess:
                 stdout=log,
                 stderr=log,
                 env={**without_settings(), "PYTHONPATH": str(SCRIPTS)},
-                start_new_session=True,  # Ctrl-C is for us: we stop the workers
+                # Keep Ctrl-C from reaching the workers, because the pool stops them itself.
+                start_new_session=True,
             )
 
     @property
@@ -44,15 +45,15 @@ class WorkerProcess:
         self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """``kill -9``: it has no chance to say or finish anything."""
+        """Kill the process with SIGKILL, so that it cannot finish or release its tasks."""
         self._process.kill()
         self._process.wait()
 
     def check(self) -> None:
-        """Make sure that it runs.
+        """Check that the process is still running.
 
         Raises:
-            WorkerDiedError: it does not.
+            WorkerDiedError: the process has exited.
         """
         if self._process.poll() is not None:
             said = self._log_path.read_text(errors="replace")[-2000:]
@@ -62,7 +63,7 @@ class WorkerProcess:
         self._process.terminate()
 
     def wait(self) -> None:
-        """Wait for it to exit, and kill it after a timeout."""
+        """Wait for the process to exit, and kill it after a timeout."""
         try:
             self._process.wait(STOP_S)
         except subprocess.TimeoutExpired:
@@ -79,7 +80,7 @@ class WorkerPool:
 
     def start(self, role: str, name: str) -> WorkerProcess:
         """Start a worker: role ``mapper`` or ``reducer``."""
-        # Each worker begins at another node; it knows the others.
+        # Rotate the addresses, so that the workers start at different nodes, and can fail over to the others.
         scheme, _, addresses = self._url.partition("://")
         nodes = addresses.split(",")
         first = len(self._workers) % len(nodes)
@@ -89,15 +90,15 @@ class WorkerPool:
         return worker
 
     def kill(self, worker: WorkerProcess) -> None:
-        """``kill -9`` one of them."""
+        """Kill a worker with SIGKILL, and remove it from the pool."""
         self._workers.remove(worker)
         worker.kill()
 
     def check(self) -> None:
-        """Make sure that all of them run.
+        """Check that all workers are still running.
 
         Raises:
-            WorkerDiedError: one does not.
+            WorkerDiedError: a worker has exited.
         """
         for worker in self._workers:
             worker.check()
