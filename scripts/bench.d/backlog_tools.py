@@ -141,7 +141,7 @@ def requeue(backlog: Backlog, jobs: int) -> Figures:
     backlog.fill(jobs)
     failure = {"queue": f"{QUEUE}/err", "err": "OSError: refused", "attempt": 20, "delay_ms": 0}
     while claimed := backlog.call("claim", queues=[QUEUE], limit=500)["tasks"]:
-        changes = [{"id": it["id"], "version": it["version"], **failure} for it in claimed]
+        changes = [{"id": task["id"], "version": task["version"], **failure} for task in claimed]
         backlog.call("modify", changes=changes)
     backlog.settle()
     yield from backlog.command("requeue --all", "requeue", QUEUE, "--all", per=jobs)

@@ -42,7 +42,11 @@ def compare(
             with patch.dict(os.environ, PYTHONPATH=_RAFTQ_PATH if system == RAFTQ else ""):
                 for quantity, value in measure(system).items():
                     samples.setdefault(quantity, {}).setdefault(system, []).append(value)
-    return [_row(one, system, samples[one]) for one in samples for system in samples[one]]
+    return [
+        _row(quantity, system, samples[quantity])
+        for quantity in samples
+        for system in samples[quantity]
+    ]
 
 
 def _row(quantity: Quantity, system: str, samples: Mapping[str, list[float]]) -> dict[str, Any]:

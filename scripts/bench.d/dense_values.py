@@ -87,7 +87,9 @@ def measure(cluster: LocalCluster, blocks: Path, shapes: list[str]) -> list[obje
         for kind, path, document in requests_of(shape):
             send(cluster, "POST" if document else "GET", path, document)
             pauses_s[kind] = max(pauses_s.get(kind, 0), take_longest_pause_s(blocks))
-    figures = {f"longest pause: {kind}": (it * 1e3, "ms") for kind, it in pauses_s.items()}
+    figures = {
+        f"longest pause: {kind}": (pause_s * 1e3, "ms") for kind, pause_s in pauses_s.items()
+    }
     figures["elections"] = (cluster.status(cluster.leader())["term"] - term, "elections")
     return [
         {"name": name, "value": round(value), "unit": unit, "better": "lower"}

@@ -27,7 +27,15 @@ def await_leader(cluster: LocalCluster) -> str:
     """The leader, once all nodes agree on one and have the same applied index."""
     while True:
         known = [cluster.status(id_) for id_ in cluster.nodes]
-        if len({(one.get("leader"), one.get("term"), one.get("index")) for one in known}) == 1:
+        if (
+            len(
+                {
+                    (status.get("leader"), status.get("term"), status.get("index"))
+                    for status in known
+                }
+            )
+            == 1
+        ):
             return cluster.leader()
 
 

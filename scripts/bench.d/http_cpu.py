@@ -196,7 +196,9 @@ def main() -> None:
         for name, what in names.items()
     ]  # fmt: skip
     for name, base in (("http", "bare"), ("sqs", "http")):
-        ratio = median(one / other for one, other in zip(took_us[name], took_us[base], strict=True))
+        ratio = median(
+            case_us / other for case_us, other in zip(took_us[name], took_us[base], strict=True)
+        )
         what = f"CPU time of {names[name]}, against {names[base]}"
         figures.append({"name": what, "value": ratio, "unit": "times", "better": "lower"})
     print(json.dumps(figures, ensure_ascii=False))

@@ -45,7 +45,7 @@ async def sync() -> None:
 
 def wait_for(left: int, client: raftq.Client, worker: "subprocess.Popen[bytes]") -> int:
     """Return the number of unfinished jobs, as soon as it is at most ``left``."""
-    while (count := sum(it.tasks for it in client.queues(exact=sync.queue))) > left:
+    while (count := sum(stats.tasks for stats in client.queues(exact=sync.queue))) > left:
         if worker.poll() is not None:
             raise SystemExit("the worker has ended")
         time.sleep(0.02)

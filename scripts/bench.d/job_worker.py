@@ -38,7 +38,7 @@ WORKERS: Final = {
 }
 LIBRARY: Final = os.environ["LIBRARY"]
 URL: Final = os.environ["URL"]
-ONES: Final = 500  # jobs that are enqueued sequentially
+SINGLE_ENQUEUES: Final = 500  # jobs that are enqueued sequentially
 POLL_S: Final = 0.02
 WORKER_S: Final = 300.0  # the time limit for running all jobs
 END_S: Final = 5.0
@@ -181,7 +181,9 @@ if LIBRARY == "Taskiq":
 def main() -> None:
     """Enqueue jobs, start the worker, and print the jobs per second, and how long it took to enqueue one."""
     jobs = int(sys.argv[1])
-    enqueue_ms = enqueue_one and 1_000 * statistics.median(map(seconds_of, [enqueue_one] * ONES))
+    enqueue_ms = enqueue_one and 1_000 * statistics.median(
+        map(seconds_of, [enqueue_one] * SINGLE_ENQUEUES)
+    )
     enqueue(jobs)
     command = [sys.executable, "-m", *WORKERS[LIBRARY].split()]
     worker = subprocess.Popen(

@@ -33,7 +33,7 @@ async def work_off(app: raftq.App, queue: str) -> None:
     worker = app.worker(concurrency=256)
     running = asyncio.create_task(worker.serve())
     while not running.done() and any(  # noqa: ASYNC110
-        it.tasks for it in await asyncio.to_thread(app.client.queues, exact=queue)
+        stats.tasks for stats in await asyncio.to_thread(app.client.queues, exact=queue)
     ):
         await asyncio.sleep(0.2)
     worker.stop()

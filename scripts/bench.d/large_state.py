@@ -44,7 +44,7 @@ class Bench:
     def phase(self, name: str, *left_out: str) -> Iterator[None]:
         """Record the maximum latency of all nodes except the excluded ones."""
         names = [id_ for id_ in self.probes if id_ not in left_out]
-        said = {id_: len(self.log_of(id_)) for id_ in names}
+        log_starts = {id_: len(self.log_of(id_)) for id_ in names}
         began_s = time.monotonic()
         yield
         took_s = time.monotonic() - began_s
@@ -55,7 +55,7 @@ class Bench:
             assert not probe.errors, probe.errors
             worst[id_] = 1e3 * probe.worst(probe.pings, began_s)
             cycle_ms = 1e3 * probe.worst(probe.cycles, began_s)
-            own_ms = max(map(int, LATE.findall(self.log_of(id_)[said[id_] :])), default=0)
+            own_ms = max(map(int, LATE.findall(self.log_of(id_)[log_starts[id_] :])), default=0)
             own[id_] = own_ms
             role = "leader" if id_ == self.cluster.leader() else "follower"
             print(
@@ -83,7 +83,7 @@ def snapshots(cluster: LocalCluster, id_: str) -> set[str]:
     return {path.name for path in files if path.suffix != ".partial"}
 
 
-def wait_until_level(cluster: LocalCluster, id_: str) -> None:
+def wait_until_caught_up(cluster: LocalCluster, id_: str) -> None:
     """Wait until a node has applied nearly all that the leader has."""
     while cluster.status(id_).get("index", -1) < cluster.status(cluster.leader())["index"] - 10:
         time.sleep(PAUSE_S)
@@ -107,7 +107,7 @@ def measure(bench: Bench, opened: ExitStack, tasks: int) -> None:
         time.sleep(QUIET_S)
     with bench.phase("a node joins"):
         cluster.join("joined")
-        wait_until_level(cluster, "joined")
+        wait_until_caught_up(cluster, "joined")
     before = {id_: snapshots(cluster, id_) for id_ in cluster.nodes}
     with bench.phase("all take a snapshot"):
         while any(snapshots(cluster, id_) == before[id_] for id_ in cluster.nodes):
@@ -119,7 +119,7 @@ def measure(bench: Bench, opened: ExitStack, tasks: int) -> None:
     with bench.phase("a follower restarts"):
         cluster.kill(follower)
         cluster.start(follower)
-        wait_until_level(cluster, follower)
+        wait_until_caught_up(cluster, follower)
 
 
 def main() -> None:

@@ -111,9 +111,9 @@ def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> l
     wait_s = longest_insert_s(cluster.text_url(leader), senders)
     counts = [json.loads(sender.communicate()[0]) for sender in senders]
     files = list(blocks.glob("*.json"))
-    noted = [json.loads(line) for it in files for line in it.read_text().splitlines()]
+    noted = [json.loads(line) for file in files for line in file.read_text().splitlines()]
     loop_s, threads_s = (sorted(column) for column in zip(*noted, strict=True))
-    values = sum(it["values"] for it in counts)
+    values = sum(count["values"] for count in counts)
     # A stall of the virtual machine counts as CPU time, so the second figure ignores rare outliers.
     figures = {
         "longest block of an event loop, CPU time": (loop_s[-1] * 1e3, "ms"),
@@ -121,8 +121,8 @@ def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> l
         "longest with all threads": (threads_s[-1] * 1e3, "ms"),
         "longest wait of a small insert": (wait_s * 1e3, "ms"),
         "elections": (cluster.status(cluster.leader())["term"] - term, "elections"),
-        "leases lost by the sender": (sum(it["lost"] for it in counts), "leases"),
-        "peak memory of a node": (max(peak_bytes(it.stem) for it in files) / 1e6, "MB"),
+        "leases lost by the sender": (sum(count["lost"] for count in counts), "leases"),
+        "peak memory of a node": (max(peak_bytes(file.stem) for file in files) / 1e6, "MB"),
         "time per value": (given.seconds * 1e3 / values, "ms"),
     }  # fmt: skip
     return [

@@ -79,14 +79,14 @@ async def figures(blocks: int, token: str) -> list[dict[str, Any]]:
     measures = {"CPU time": ("µs", cpu_us), "written": ("B", output_bytes)}
     async with AsyncExitStack() as stack:
         apps = dict([await start_app(stack, functions, token) for functions in (1, FUNCTIONS)])
-        before = {(it, pid): read(pid) for it, (_, read) in measures.items() for pid in apps}
+        before = {(what, pid): read(pid) for what, (_, read) in measures.items() for pid in apps}
         for _, run_job, _ in product(range(blocks), apps.values(), range(JOBS)):
             await run_job()
         rows = []
         for what, (unit, read) in measures.items():
-            one, many = ((read(pid) - before[what, pid]) / (blocks * JOBS) for pid in apps)
+            single, many = ((read(pid) - before[what, pid]) / (blocks * JOBS) for pid in apps)
             name = f"{what} per job, {FUNCTIONS} functions{token and ', restricted token'}"
-            note = f"x{many / one:.2f} of one function"
+            note = f"x{many / single:.2f} of one function"
             rows.append(
                 {"name": name, "value": many, "unit": unit, "better": "lower", "note": note}
             )
@@ -97,7 +97,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the jobs")
     blocks = max(1, round(BLOCKS * parser.parse_args().scale))
-    print(json.dumps([row for it in ("", "secret") for row in asyncio.run(figures(blocks, it))]))
+    print(
+        json.dumps([row for token in ("", "secret") for row in asyncio.run(figures(blocks, token))])
+    )
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ def measure(cluster: LocalCluster, url: str, leader: str, seconds: float) -> dic
             "failed inserts": failed,
             "ms for the slowest insert": round(1e3 * longest_s),
             "workers listed": len(
-                {it.name for it in operator.workers() if it.node not in {"", leader}}
+                {worker.name for worker in operator.workers() if worker.node not in {"", leader}}
             ),
         }
 

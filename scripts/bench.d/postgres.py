@@ -97,8 +97,8 @@ def peer_figure(server: PostgresServer, name: str, own: float) -> dict[str, Any]
     python = python_with("postgres-peers")
     if name == "pgqueuer":
         run(python, "-m", "pgqueuer", "--pg-dsn", server.dsn, "install")
-    said = run(python, str(HERE / "postgres_library.py"), name, server.dsn, str(PEERS[name]))
-    rate = json.loads(said.splitlines()[-1])["jobs_a_second"]
+    output = run(python, str(HERE / "postgres_library.py"), name, server.dsn, str(PEERS[name]))
+    rate = json.loads(output.splitlines()[-1])["jobs_a_second"]
     return {
         "name": f"postgres: {name}, its own worker",
         "value": rate,

@@ -101,5 +101,5 @@ def call(stream: Stream, verb: str, document: dict[str, Any]) -> dict[str, Any]:
     _rid, word, *rest = stream.readline().split(b" ", 3)
     if word != b"ok":
         raise ConnectionError(f"the node responded {word!r} {rest!r}")
-    ping: dict[str, Any] = json.loads(rest[1])
-    return ping
+    response: dict[str, Any] = json.loads(rest[1])
+    return response

@@ -100,7 +100,8 @@ def figures(cluster: LocalCluster, scale: float) -> Iterator[tuple[str, float, s
         yield f"CPU time of node and worker, {groups or 'no'} groups", used_us, "µs/job", "lower"
     with ThreadPoolExecutor() as threads:
         waits = threads.map(
-            asyncio.run, [healthy_waits_s(cluster.text_url(), scale, it) for it in (0, 2)]
+            asyncio.run,
+            [healthy_waits_s(cluster.text_url(), scale, spread_s) for spread_s in (0, 2)],
         )
     for runs, (jobs, wait_s) in zip(("10 s", "8 to 12 s"), waits, strict=True):
         yield f"healthy jobs beside runs of {runs}: of {HEALTHY_JOBS}", jobs, "jobs", "higher"
@@ -120,7 +121,7 @@ def main() -> None:
         LocalCluster(Path(folder) / "data", 1) as cluster,
     ):
         keys = ("name", "value", "unit", "better")
-        print(json.dumps([dict(zip(keys, it, strict=True)) for it in figures(cluster, scale)]))
+        print(json.dumps([dict(zip(keys, row, strict=True)) for row in figures(cluster, scale)]))
 
 
 if __name__ == "__main__":

@@ -78,7 +78,7 @@ class Load:
 class System(Protocol):
     """A cluster to measure. ``work`` starts a load, and returns a function that stops it."""
 
-    async def work(self, load: Load, workers: int, in_hand: int) -> Callable[[], None]: ...
+    async def work(self, load: Load, workers: int, prefetch: int) -> Callable[[], None]: ...
 
     async def pair(self, *, is_near: bool) -> "Pair": ...
 
@@ -186,7 +186,7 @@ class Raftq:
         worker = await asyncio.open_connection(*(self._address if is_near else self._far))
         return RaftqPair(queue, producer, worker)
 
-    async def work(self, load: Load, workers: int, in_hand: int) -> Callable[[], None]:
+    async def work(self, load: Load, workers: int, prefetch: int) -> Callable[[], None]:
         queue = b"/bench/%d" % next(_numbers)
 
         async def connect() -> RaftqConnection:
@@ -200,7 +200,7 @@ class Raftq:
         await _fill(load, [producer.insert for producer in producers])
         consumers = [await connect() for _ in range(workers)]
         for consumer in consumers:
-            for _ in range(in_hand):
+            for _ in range(prefetch):
                 consumer.take()
         return lambda: _close_all([*producers, *consumers])
 
@@ -257,7 +257,7 @@ class RabbitMq:
         await made.worker.consume(1)
         return made
 
-    async def work(self, load: Load, workers: int, in_hand: int) -> Callable[[], None]:
+    async def work(self, load: Load, workers: int, prefetch: int) -> Callable[[], None]:
         queue = f"bench-{next(_numbers)}"
         connect = partial(self._connect, queue)
 
@@ -275,7 +275,7 @@ class RabbitMq:
 
             consumers.append(await connect(on_message))
         for consumer in consumers:
-            await consumer.consume(in_hand)
+            await consumer.consume(prefetch)
         return lambda: _close_all([*producers, *consumers])
 
 
@@ -297,10 +297,10 @@ def _close_all(connections: list[Any]) -> None:
         connection.close()
 
 
-async def rate_of(system: System, workers: int, in_hand: int, seconds: float) -> float:
+async def rate_of(system: System, workers: int, prefetch: int, seconds: float) -> float:
     """Measure the tasks that are inserted, claimed and deleted in a second."""
     load = Load()
-    end = await system.work(load, workers, in_hand)
+    end = await system.work(load, workers, prefetch)
     await asyncio.sleep(WARM_UP_S)
     began_s, done = time.perf_counter(), load.done
     await asyncio.sleep(seconds)
@@ -408,9 +408,9 @@ def measure(seconds: float, name: str) -> dict[Quantity, float]:
             figures[Quantity(f"3 nodes, {what}", "ms")] = uvloop.run(
                 wait_ms(system, seconds, is_near)
             )
-        for workers, in_hand in CASES:
-            quantity = Quantity(f"3 nodes, {workers} workers that hold {in_hand}", "tasks/s")
-            figures[quantity] = uvloop.run(rate_of(system, workers, in_hand, seconds))
+        for workers, prefetch in CASES:
+            quantity = Quantity(f"3 nodes, {workers} workers that hold {prefetch}", "tasks/s")
+            figures[quantity] = uvloop.run(rate_of(system, workers, prefetch, seconds))
     return figures
 
 

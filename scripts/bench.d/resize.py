@@ -34,14 +34,14 @@ def main() -> None:
         leader = cluster.leader()
         first_term = cluster.status(leader)["term"]
         with ExitStack() as probing:
-            probes = [probing.enter_context(Probe(it)) for it in cluster.addresses()]
+            probes = [probing.enter_context(Probe(address)) for address in cluster.addresses()]
             program = str(Path(__file__).with_name("fill.py"))
             fill = [program, cluster[leader].facts["text"], str(tasks)]
             has_failed = subprocess.run([sys.executable, *fill], check=False).returncode != 0
         figures = [
             ("elections", cluster.status(cluster.leader())["term"] - first_term, "terms"),
-            ("failed calls", has_failed + sum(len(it.errors) for it in probes), "calls"),
-            ("max ping latency", 1e3 * max(it.worst(it.pings, 0) for it in probes), "ms"),
+            ("failed calls", has_failed + sum(len(probe.errors) for probe in probes), "calls"),
+            ("max ping latency", 1e3 * max(probe.worst(probe.pings, 0) for probe in probes), "ms"),
         ]
     rows = [
         {"name": f"{what} up to {tasks:,} tasks", "value": value, "unit": unit, "better": "lower"}

@@ -60,13 +60,13 @@ class Operations:
         self._unserved = raftq.App("/unserved", app.client).job(now)
 
     async def enqueue(self) -> float:
-        async def one() -> float:
+        async def timed_enqueue() -> float:
             await asyncio.sleep(random.uniform(0, 2))
             began_s = monotonic()
             await self._unserved.aenqueue()
             return monotonic() - began_s
 
-        return median(await asyncio.gather(*[one() for _ in range(200)]))
+        return median(await asyncio.gather(*[timed_enqueue() for _ in range(200)]))
 
     async def step(self) -> float:
         flows = await asyncio.gather(*[self._steps.aenqueue() for _ in range(12)])

@@ -60,7 +60,7 @@ def claims_per_s(groups: int) -> float:
     """Return the claims per CPU second of the median round, while all groups have a backlog and some a running task."""
     log, claim = Log(), op.Claim(op.CLAIM, (), "bench", (QUEUE,), 30_000, 1, False)
     inserts = [insert(str(n))._replace(group=str(n % groups)) for n in range(4 * groups)]
-    log.apply([modify(inserts=(one,)) for one in inserts])
+    log.apply([modify(inserts=(part,)) for part in inserts])
     running, rounds_s = list[Any](), []
     for _ in range(3 * groups // BATCH):
         began_s = time.process_time()

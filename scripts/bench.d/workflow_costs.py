@@ -66,7 +66,7 @@ async def serving(app: raftq.App) -> AsyncIterator[None]:
 
 
 async def until_idle(client: raftq.AsyncClient, queue: str) -> None:
-    while any(it.ready or it.claimed for it in await client.queues(exact=[queue])):  # noqa: ASYNC110
+    while any(row.ready or row.claimed for row in await client.queues(exact=[queue])):  # noqa: ASYNC110
         await asyncio.sleep(0.1)
 
 
@@ -86,7 +86,9 @@ async def marginal_bytes(cluster: LocalCluster, body: Any, count: int) -> float:
 
 def applied_index(cluster: LocalCluster) -> float:
     lines = cluster.page("n1", "/metrics").splitlines()
-    return next(float(it.split()[-1]) for it in lines if it.startswith("raftq_raft_applied_index"))
+    return next(
+        float(line.split()[-1]) for line in lines if line.startswith("raftq_raft_applied_index")
+    )
 
 
 async def entries_per_child(cluster: LocalCluster) -> float:

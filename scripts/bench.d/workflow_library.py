@@ -70,8 +70,8 @@ async def in_raftq() -> AsyncIterator[Calls]:
         return await revised(lambda order: flow.step(revise, order), number)
 
     @app.job
-    async def child(one: int) -> int:
-        return one
+    async def child(value: int) -> int:
+        return value
 
     @app.workflow
     async def fan_out(flow: raftq.AsyncFlow, number: int) -> int:

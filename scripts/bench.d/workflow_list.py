@@ -65,7 +65,7 @@ def main() -> None:
     ):
         for numbers in (range(small), range(small, large)):
             asyncio.run(add_waiting(cluster.text_url(), numbers))
-            figures.append({name: cpu_ms(cluster, it) for name, it in QUERIES.items()})
+            figures.append({name: cpu_ms(cluster, query) for name, query in QUERIES.items()})
     rows = [
         {
             "name": f"{name}, {large:,} workflows",

@@ -111,8 +111,8 @@ def measure(library: str, seconds: float) -> dict[Quantity, float]:
     ):
         program = [python, str(HERE / "workflow_library.py"), library.split(maxsplit=1)[0]]
         words = [*program, str(seconds), *addresses]
-        said = subprocess.check_output(words, cwd=name, timeout=PROGRAM_S)
-    return dict(zip(QUANTITIES, json.loads(said.splitlines()[-1]), strict=True))
+        output = subprocess.check_output(words, cwd=name, timeout=PROGRAM_S)
+    return dict(zip(QUANTITIES, json.loads(output.splitlines()[-1]), strict=True))
 
 
 async def kilobyte() -> str:

@@ -122,7 +122,9 @@ class Row(NamedTuple):
 
     def cells(self) -> list[str]:
         """Return the system, the workload, the system's figure, and raftq's figure with the ratio."""
-        theirs, ours = (_rounded(it, 3) + self.workload.unit for it in (self.theirs, self.ours))
+        theirs, ours = (
+            _rounded(value, 3) + self.workload.unit for value in (self.theirs, self.ours)
+        )
         return [self.system, self.workload.label, theirs, f"{ours}, {_rounded(self.ratio(), 2)}×"]  # noqa: RUF001
 
 
@@ -191,7 +193,9 @@ def pages() -> dict[str, str]:
     """Return the new text of each file, by its path in the repository."""
     medians = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
     sections = {
-        heading: _rows(medians, [(system, it) for system in systems for it in workloads])
+        heading: _rows(
+            medians, [(system, workload) for system in systems for workload in workloads]
+        )
         for heading, (systems, workloads) in SECTIONS.items()
     }
     manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")

@@ -41,7 +41,7 @@ TESTS_BY_PREFIX: Final = (
 def choose(changed: Iterable[str]) -> list[str]:
     """Return the test files and folders for paths relative to the checkout, sorted. A folder ends with a slash."""
     chosen = {ALWAYS, *(tests for path in changed for tests in _tests_of(Path(path)))}
-    return sorted(it for it in chosen if not it.startswith(tuple(chosen - {it})))
+    return sorted(tests for tests in chosen if not tests.startswith(tuple(chosen - {tests})))
 
 
 def _tests_of(path: Path) -> list[str]:
@@ -58,7 +58,7 @@ def _tests_of(path: Path) -> list[str]:
         candidates = [str(path)]
     elif path.name == "conftest.py":
         candidates = [f"{path.parent}/"]
-    return [it for it in candidates if (ROOT / it).exists()][:1]
+    return [tests for tests in candidates if (ROOT / tests).exists()][:1]
 
 
 def _importers_of(module: Path) -> list[str]:

@@ -71,14 +71,18 @@ def _section(level: str, name: str, value: Any) -> Iterator[str]:
     fields, methods = _fields(value), _methods(value)
     elsewhere: list[str] = []  # the members that another section describes
     if mirrored := _MIRRORS.get(value):
-        elsewhere = [it for it in _fields(mirrored) | _methods(mirrored) if it in fields | methods]
+        elsewhere = [
+            member
+            for member in _fields(mirrored) | _methods(mirrored)
+            if member in fields | methods
+        ]
         yield from (f"As for `{mirrored.__name__}`: `{'`, `'.join(elsewhere)}`.", "")
-    elif parent := next((it for it in value.__mro__[1:] if it in exports().values()), None):
+    elif parent := next((base for base in value.__mro__[1:] if base in exports().values()), None):
         inherited = _methods(parent).items() & methods.items()
         elsewhere = [*_fields(parent), *dict(inherited)]
         yield from (f"A subclass of `{parent.__name__}`.", "")
-    fields = {member: it for member, it in fields.items() if member not in elsewhere}
-    methods = {member: it for member, it in methods.items() if member not in elsewhere}
+    fields = {member: item for member, item in fields.items() if member not in elsewhere}
+    methods = {member: method for member, method in methods.items() if member not in elsewhere}
     if fields:
         yield from ("**Fields**", "", *fields.values(), "")
     for member, method in methods.items():
@@ -121,7 +125,9 @@ def _methods(cls: type) -> dict[str, Any]:
     """Return the public methods and properties in the order of the source."""
     names = [name for base in _own_classes(cls) for name in vars(base) if not name.startswith("_")]
     members = {name: inspect.getattr_static(cls, name) for name in names}
-    return {name: it for name, it in members.items() if inspect.isfunction(function_of(it))}
+    return {
+        name: member for name, member in members.items() if inspect.isfunction(function_of(member))
+    }
 
 
 def _fields(cls: type) -> dict[str, str]:
@@ -130,7 +136,9 @@ def _fields(cls: type) -> dict[str, str]:
     for base in reversed(_own_classes(cls)):
         body = _definition(base).body
         inits = [
-            it.body for it in body if isinstance(it, ast.FunctionDef) and it.name == "__init__"
+            node.body
+            for node in body
+            if isinstance(node, ast.FunctionDef) and node.name == "__init__"
         ]
         for block in (body, *inits):
             for statement, following in pairwise([*block, ast.Pass()]):

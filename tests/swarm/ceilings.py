@@ -80,7 +80,7 @@ class _Checker:
         applied, _ = live_workflows.split_cancellations(machine, modify)
         self._charged = growth_of(machine, applied, task_keys.plan(machine, modify).duplicates)
         changes = starmap(op.Change, modify.changes)
-        cancels = [it.id for it in changes if op.ChangeOptions(*it.options).cancel]
+        cancels = [change.id for change in changes if op.ChangeOptions(*change.options).cancel]
         self._cancelled = [machine.tasks[id_].row() for id_ in cancels if id_ in machine.tasks]
 
     def _credit_returns(self) -> None:
@@ -151,4 +151,6 @@ def _only_ends(modify: op.Modify) -> bool:
         and op.ChangeOptions(*change[-1])._replace(cancel="", force=False) == op.ChangeOptions()
         for change in modify.changes
     ]
-    return not (modify.inserts or modify.more or any(it.result for it in deletes)) and all(cancels)
+    return not (modify.inserts or modify.more or any(delete.result for delete in deletes)) and all(
+        cancels
+    )

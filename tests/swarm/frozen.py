@@ -59,7 +59,11 @@ def replay(log: list[bytes], log_format: int) -> Machine:
 def declared_names(declared: Any = Operation, field: str = "") -> set[str]:
     """Return the names of all operations, their parts, fields and enum values, in the form of ``Feature.names``."""
     if type(declared) is tuple:  # as in ``Annotated[str, ("a", "b")]``
-        return set() if field == "ChangeSettings.fields" else {f"{field}={it}" for it in declared}
+        return (
+            set()
+            if field == "ChangeSettings.fields"
+            else {f"{field}={value}" for value in declared}
+        )
     if not (isinstance(declared, type) and hasattr(declared, "_fields")):
         return {name for part in get_args(declared) for name in declared_names(part, field)}
     names = {declared.__name__}
@@ -73,7 +77,9 @@ def unlisted_names() -> set[str]:
     """Return the declared names that belong neither to the first format nor to a feature of a later one."""
     listed = {name for feature in FEATURES for name in feature.names}
     added = declared_names().difference(FIRST_NAMES.read_text("utf-8").split())
-    return {it for it in added if listed.isdisjoint((it, it.split("=")[0], it.split(".")[0]))}
+    return {
+        name for name in added if listed.isdisjoint((name, name.split("=")[0], name.split(".")[0]))
+    }
 
 
 class _RecordedEpisode(Episode):

@@ -129,16 +129,16 @@ class InboxChecker:
     ) -> None:
         posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
         accepted = []
-        for post, one in posts:
-            if one.accepted and not self._is_repeat(modify, post, one.id, messages):
-                accepted.append((one.id, post.name, post.signal_id, post.value, post.by))
+        for post, receipt in posts:
+            if receipt.accepted and not self._is_repeat(modify, post, receipt.id, messages):
+                accepted.append((receipt.id, post.name, post.signal_id, post.value, post.by))
         stored = [
-            (task.id, one.name, one.id, one.value, one.text)
-            for task, one in messages
-            if one.type == SIGNAL
+            (task.id, record.name, record.id, record.value, record.text)
+            for task, record in messages
+            if record.type == SIGNAL
         ]
         require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
-        for task in [task for task, one in messages if one.type == SIGNAL]:
+        for task in [task for task, record in messages if record.type == SIGNAL]:
             is_dead = task.is_dead_lettered() or task.is_cancelled() or _is_over(task)
             require(not is_dead, "a workflow that cannot read accepts a signal", task.row())
 
@@ -237,10 +237,12 @@ class InboxChecker:
         self, modify: op.Modify, by_id: dict[str, Task], cancelled: list[Task], woken: set[Task]
     ) -> None:
         written: list[tuple[str, Any]] = [
-            (one[0], op.ChangeOptions(*one[-1])) for one in modify.changes
+            (change[0], op.ChangeOptions(*change[-1])) for change in modify.changes
         ]
-        written += [(one[0], op.DeleteOptions(*one[-1])) for one in modify.deletes]
-        timed = {it.id for it in starmap(op.Change, modify.changes) if it.arrival != op.KEEP}
+        written += [(delete[0], op.DeleteOptions(*delete[-1])) for delete in modify.deletes]
+        timed = {
+            change.id for change in starmap(op.Change, modify.changes) if change.arrival != op.KEEP
+        }
         for id_, options in written:
             task = by_id[id_]
             if task in cancelled:
@@ -256,7 +258,9 @@ class InboxChecker:
                 if getattr(options, "after", ()) or is_delayed_again:
                     self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
-                if not is_read and (id_, "journal") in [it[:2] for it in op.more_of(modify).trims]:
+                if not is_read and (id_, "journal") in [
+                    trim[:2] for trim in op.more_of(modify).trims
+                ]:
                     # A trim of the journal restarts the workflow, which may leave messages unread.
                     is_read = options.seen < self._before[task].inbox_end
                 require(is_read, "a write ignores an unread message", options, self._before[task])
@@ -280,7 +284,7 @@ class InboxChecker:
 
     def _cancellations(self, modify: op.Modify, by_id: dict[str, Task]) -> list[Task]:
         """Return the workflows whose cancellation must go to their inbox."""
-        changes = [(by_id[one[0]], op.ChangeOptions(*one[-1])) for one in modify.changes]
+        changes = [(by_id[change[0]], op.ChangeOptions(*change[-1])) for change in modify.changes]
         return [
             task
             for task, options in changes
@@ -301,9 +305,9 @@ class InboxChecker:
             )
         told = [task for task, record in messages if record.type == CANCEL]
         require(set(told) <= set(cancelled), "a workflow is cancelled by nobody", told)
-        forced = {one[0] for one in modify.changes if op.ChangeOptions(*one[-1]).force}
-        forced |= {one[0] for one in modify.deletes if op.DeleteOptions(*one[-1]).force}
-        named = {one[0] for one in (*modify.changes, *modify.deletes)}
+        forced = {change[0] for change in modify.changes if op.ChangeOptions(*change[-1]).force}
+        forced |= {delete[0] for delete in modify.deletes if op.DeleteOptions(*delete[-1]).force}
+        named = {part[0] for part in (*modify.changes, *modify.deletes)}
         for task, (row, is_live, _) in self._before.items():
             is_in_place = task.pos != DELETED and task.queue.name in (row.queue, _home(row))
             if not is_live or (is_in_place and task.value is row.value):

@@ -81,10 +81,12 @@ def _simpler(value: Any) -> Iterator[Any]:
         for position in range(len(value)):
             yield value[:position] + value[position + 1 :]
         for position, item in enumerate(value):
-            yield from ([*value[:position], one, *value[position + 1 :]] for one in _simpler(item))
+            yield from (
+                [*value[:position], simpler, *value[position + 1 :]] for simpler in _simpler(item)
+            )
     elif hasattr(value, "_fields"):
         defaults = value._field_defaults | ({"header": ()} if hasattr(value, "header") else {})
         for name, item in value._asdict().items():
             if name != "ms" and item != defaults.get(name, item):
                 yield value._replace(**{name: defaults[name]})
-            yield from (value._replace(**{name: one}) for one in _simpler(item))
+            yield from (value._replace(**{name: simpler}) for simpler in _simpler(item))

@@ -129,7 +129,7 @@ class StreamChecker:
     def _check_key(self, operation: Any, task: Task, row: TaskRow) -> None:
         """Check that a task which is kept only for its stream has released its key."""
         kind = None if operation is None else operation[0]
-        is_deleted = kind == op.MODIFY and any(task.id == it[0] for it in operation[5])
+        is_deleted = kind == op.MODIFY and any(task.id == delete[0] for delete in operation[5])
         if is_deleted or (kind == op.COLLECT and task.at != row.at):
             fields = OptionalFields(*row.optional)
             holder = self._machine.task_keys.latest(fields.key_queue, fields.key)

@@ -94,7 +94,7 @@ class LogChecker:
         found = self._read_all()
         for task, name in [*found, *self._expected]:
             if machine.tasks.get(task.id) is task:
-                log, expected = (one.get((task, name), Log()) for one in (found, self._expected))
+                log, expected = (logs.get((task, name), Log()) for logs in (found, self._expected))
                 if name == INBOX:
                     log = log._replace(records=log.records[: len(expected.records)])
                 require(log == expected, "a log has other records", task.row(), log, expected)

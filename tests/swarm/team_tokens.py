@@ -24,7 +24,7 @@ _QUOTAS.enable({prefix: Cap(max_stored_bytes=2**20) for prefix in "ab"})
 def admitted(masks: tuple[int, ...], operation: Any) -> Any:
     """Return an operation as it enters the log, or a ``Tick`` if it is refused."""
     name = _TEAM + " ".join(map(str, masks))
-    grants = [(f"{it}*", mask) for it, mask in zip(FUNCTIONS, masks, strict=True)]
+    grants = [(f"{function}*", mask) for function, mask in zip(FUNCTIONS, masks, strict=True)]
     # The checker needs the token name, which ``authorize`` does not add to every operation.
     if hasattr(operation, "header"):
         operation = op.with_header(operation, token=name)

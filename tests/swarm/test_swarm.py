@@ -96,8 +96,8 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
             event_kinds.update(event[0] for event in applied.events)
             for segment, outcomes in zip(segments, applied.outcomes, strict=True):
                 accepted = [
-                    one
-                    for one, outcome in zip(segment, outcomes, strict=True)
+                    operation
+                    for operation, outcome in zip(segment, outcomes, strict=True)
                     if type(outcome) is not Refused
                 ]
                 fields.update(used_fields(accepted))
@@ -630,10 +630,13 @@ def test_shrink_leaves_only_the_operations_that_a_failure_needs(
     mutate(monkeypatch, *mutation)
     small = shrink(first_failure(check, seed))
     operations = [
-        one for step in small.steps for segment in getattr(step, "segments", ()) for one in segment
+        operation
+        for step in small.steps
+        for segment in getattr(step, "segments", ())
+        for operation in segment
     ]
     assert len(operations) == 2
-    assert all(type(one) is not op.Tick for one in operations)
+    assert all(type(operation) is not op.Tick for operation in operations)
     assert small.report().count("Entry(segments=") in (1, 2)
 
 

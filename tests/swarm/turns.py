@@ -110,7 +110,7 @@ def _woken_in_batch_queue() -> list[bytes]:
     store = _Store()
     store.do(change_settings("/a", **BATCHES))
     ids = ("g1", "g2", "g3", "g4", "h1", "h2")
-    store.do(modify(inserts=[op.Insert("/a", it, group=it[0], kind=WORKFLOW) for it in ids]))
+    store.do(modify(inserts=[op.Insert("/a", id_, group=id_[0], kind=WORKFLOW) for id_ in ids]))
     store.do(_start_and_release(*store.do(claim("/a", limit=6)).tasks[:4]))
     store.do(claim("/a", limit=4, batch_queues=("/a",)))
     return store.log
@@ -119,7 +119,7 @@ def _woken_in_batch_queue() -> list[bytes]:
 def _many_debts() -> list[bytes]:
     """Return a log in which one long run repays the worker-time debts of more groups than one run may clean up."""
     store = _Store()
-    store.do(modify(inserts=[op.Insert("/a", it, group=it) for it in map(str, range(20))]))
+    store.do(modify(inserts=[op.Insert("/a", id_, group=id_) for id_ in map(str, range(20))]))
     slow, *quick = store.do(claim("/a", limit=6, lease_ms=LONG_MS)).tasks
     for row in quick:
         store.now_ms += 1

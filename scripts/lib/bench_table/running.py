@@ -96,11 +96,11 @@ def _nodes(program: Program) -> Iterator[tuple[list[str], list[int]]]:
 
 
 def _figures(program: Program, address: list[str]) -> list[Figure]:
-    said = _start(program.name, program.file, *address, *program.arguments)
+    printed = _start(program.name, program.file, *address, *program.arguments)
     try:
-        figures = msgspec.json.decode(said, type=list[Figure])
+        figures = msgspec.json.decode(printed, type=list[Figure])
     except msgspec.MsgspecError as error:
-        raise BenchmarkFailedError(f"{program.name}: {program.file} said {said!r}") from error
+        raise BenchmarkFailedError(f"{program.name}: {program.file} printed {printed!r}") from error
     for figure in figures:
         figure.name += f", {program.waiting:,} waiting" if program.waiting else ""
         figure.name += f", {program.nodes} nodes" if program.nodes > 1 else ""
@@ -117,8 +117,8 @@ def _start(name: str, file: str, *arguments: str) -> bytes:
             program.send_signal(signal.SIGINT)  # unlike SIGKILL, this lets it stop its servers
             raise BenchmarkFailedError(f"{name}: {file} took over {PROGRAM_S:.0f} s") from error
     if program.returncode:
-        said = errors.decode(errors="replace")[-2000:]
-        raise BenchmarkFailedError(f"{name}: {file} failed: {said}")
+        printed = errors.decode(errors="replace")[-2000:]
+        raise BenchmarkFailedError(f"{name}: {file} failed: {printed}")
     return output
 
 

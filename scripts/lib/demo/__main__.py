@@ -109,11 +109,13 @@ def compare_digests(url: str) -> bool:
     digests = {member["digest"] for member in found["members"]}
     holds = ran.returncode == 0 and len(digests) == 1 and len(found["members"]) == NODES
     what = f"all three nodes have the state {' or '.join(sorted(digests))} at entry {found.get('entry')}"
-    say(f"  {'yes' if holds else 'NO '}  {what} (raftq cluster verify){said(ran.stderr, holds)}")
+    say(
+        f"  {'yes' if holds else 'NO '}  {what} (raftq cluster verify){error_suffix(ran.stderr, holds)}"
+    )
     return holds
 
 
-def said(text: str, holds: bool) -> str:
+def error_suffix(text: str, holds: bool) -> str:
     """The output of a failed command."""
     return "" if holds else f": {text.strip()}"
 

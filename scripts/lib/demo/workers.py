@@ -56,8 +56,8 @@ class WorkerProcess:
             WorkerDiedError: the process has exited.
         """
         if self._process.poll() is not None:
-            said = self._log_path.read_text(errors="replace")[-2000:]
-            raise WorkerDiedError(f"{self.name} ended with {self._process.returncode}: {said}")
+            output = self._log_path.read_text(errors="replace")[-2000:]
+            raise WorkerDiedError(f"{self.name} ended with {self._process.returncode}: {output}")
 
     def ask_to_stop(self) -> None:
         self._process.terminate()
