@@ -85,7 +85,8 @@ def quorum_queue(folder: Path) -> Server:
         return made
 
     async def publish(connection: AmqpConnection, values: Sequence[bytes]) -> None:
-        last_tag, confirmed = connection.confirmed_tag + len(values), asyncio.Event()
+        last_tag = connection.confirmed_tag + len(values)
+        confirmed = asyncio.Event()
         connection.on_confirmed = confirmed.set
         for value in values:
             connection.publish(value)
@@ -143,7 +144,8 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of TASKS to insert")
     parser.add_argument("--alone", action="store_true", help="leave out RabbitMQ")
     given = parser.parse_args()
-    tasks, costs = round(given.tasks * given.scale), {}
+    tasks = round(given.tasks * given.scale)
+    costs = {}
     servers: dict[str, Callable[[Path], Server]] = {"raftq": raftq}
     if rabbitmq.COMMAND and not given.alone:
         servers["RabbitMQ"] = quorum_queue

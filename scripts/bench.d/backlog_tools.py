@@ -48,7 +48,8 @@ class Backlog:
     """A node, and a connection to it."""
 
     def __init__(self, node: Any, stream: Any) -> None:
-        self.node, self._stream = node, stream
+        self.node = node
+        self._stream = stream
 
     def call(self, verb: str, **document: Any) -> dict[str, Any]:
         return call(self._stream, verb, document)
@@ -85,7 +86,8 @@ class Backlog:
         def used_s() -> float:
             return cpu_s(self.node.pid) + sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
 
-        before_s, log_start = used_s(), len(self.node.logs())
+        before_s = used_s()
+        log_start = len(self.node.logs())
         raftq = [sys.executable, "-m", "raftq", "--url", self.node.text_url]
         printed = subprocess.check_output([*raftq, *words], text=True)
         self.settle()
@@ -113,7 +115,8 @@ def new_node() -> Iterator[Backlog]:
 
 def search(backlog: Backlog, jobs: int) -> Figures:
     backlog.fill(jobs, lambda n: {"group": f"tenant-{n % GROUPS}"})
-    listing, in_group = ("jobs", QUEUE, "--limit", "1000", "-o", "id"), len(range(7, jobs, GROUPS))
+    listing = ("jobs", QUEUE, "--limit", "1000", "-o", "id")
+    in_group = len(range(7, jobs, GROUPS))
     yield from backlog.command("jobs --text", *listing, "--text", f"{jobs - 5:032}@", lines=1)
     yield from backlog.command("jobs --group", *listing, "--group", "tenant-7", lines=in_group)
     yield from backlog.command("cancel --group", "cancel", QUEUE, "--group", "tenant-7", "--yes")
@@ -152,7 +155,8 @@ def expiry(backlog: Backlog, jobs: int) -> Figures:
     """Measure mass expiry. Nothing expires in a paused queue, so all jobs are overdue when it is resumed."""
     backlog.call("configure", pattern=QUEUE, paused=True)
     backlog.fill(jobs, lambda _: {"expires_ms": 1})
-    before_s, log_start = cpu_s(backlog.node.pid), len(backlog.node.logs())
+    before_s = cpu_s(backlog.node.pid)
+    log_start = len(backlog.node.logs())
     backlog.call("configure", pattern=QUEUE)
     began_s = time.monotonic()
     backlog.call("modify", inserts=[{"queue": QUEUE}])
@@ -178,7 +182,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*")
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the jobs")
-    given, figures = parser.parse_args(), list[object]()
+    given = parser.parse_args()
+    figures = list[object]()
     for case, jobs in CASES.items():
         if case.__name__ in given.cases or not given.cases:
             with new_node() as backlog:

@@ -26,7 +26,8 @@ SIZE: Final = 64
 
 def measure(url: str, size: int, calls: int) -> float:
     """Return the jobs per second, from the first call to the last commit. A ``size`` of 1 uses ``@app.job``."""
-    app, began_s = raftq.App(f"/bench{size}", url), list[float]()
+    app = raftq.App(f"/bench{size}", url)
+    began_s = list[float]()
 
     def call() -> None:
         began_s.append(time.perf_counter())

@@ -72,8 +72,10 @@ def with_version(system: str, *command: str | Path) -> str:
 
 def python_with(name: str) -> str:
     """Return the Python of an environment that ``scripts/requirements`` locks. The first call creates it."""
-    folder, locked = Path(sys.prefix) / name, HERE.parent / "requirements" / f"{name}.txt"
-    python, installed = str(folder / "bin" / "python"), folder / "packages"
+    folder = Path(sys.prefix) / name
+    locked = HERE.parent / "requirements" / f"{name}.txt"
+    python = str(folder / "bin" / "python")
+    installed = folder / "packages"
     if not installed.exists() or installed.read_text() != locked.read_text():
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
         pip = [python, "-m", "pip", "install", "--quiet", "-r", str(locked)]

@@ -77,7 +77,8 @@ def resident_bytes() -> int:
 def filled(tasks: int) -> tuple[Log, float]:
     """Return a machine with ``tasks`` ready tasks, and the memory overhead per task in bytes."""
     gc.collect()
-    log, before = Log(), resident_bytes()
+    log = Log()
+    before = resident_bytes()
     for _ in range(tasks // BATCH):
         log.insert(BATCH)
     used = resident_bytes() - before
@@ -113,7 +114,8 @@ def snapshot_pauses(log: Log) -> tuple[float, float]:
             break
         encode_chunk(chunk)
         took = time.perf_counter() - begin
-        longest, total = max(longest, took), total + took
+        longest = max(longest, took)
+        total = total + took
         if number % CHUNKS_A_ROUND == 0:
             next(work)  # keep applying entries, so that some tasks change before they are read
     return total, longest

@@ -36,7 +36,8 @@ SHAPES: dict[str, Callable[[], object]] = {
 
 def requests_of(shape: str) -> Iterator[tuple[str, str, object]]:
     """Yield the kind, the path and the body of each request in the life of a workflow."""
-    queue, value = f"/shop/{shape}", msgspec.Raw(msgspec.json.encode(SHAPES[shape]()))
+    queue = f"/shop/{shape}"
+    value = msgspec.Raw(msgspec.json.encode(SHAPES[shape]()))
     insert = {"queue": queue, "id": shape, "kind": "workflow", "value": value}
     yield "insert", "modify", {"inserts": [insert], "idempotency_key": shape}
     change = {"id": shape, "version": 0, "job_header": {"progress": 1}}
@@ -81,7 +82,8 @@ def take_longest_pause_s(blocks: Path) -> float:
 
 def measure(cluster: LocalCluster, blocks: Path, shapes: list[str]) -> list[object]:
     send(cluster, "PUT", "settings", {"pattern": "/shop/*", "history_ms": 3_600_000})
-    term, pauses_s = cluster.status(cluster.leader())["term"], dict[str, float]()
+    term = cluster.status(cluster.leader())["term"]
+    pauses_s = dict[str, float]()
     (blocks / "begun").touch()
     for shape in shapes:
         for kind, path, document in requests_of(shape):
@@ -102,7 +104,8 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=list(SHAPES))
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        program, env = Path(large_values.__file__), {large_values.BLOCKS: folder}
+        program = Path(large_values.__file__)
+        env = {large_values.BLOCKS: folder}
         with LocalCluster(Path(folder) / "data", 3, program=program, env=env) as cluster:
             print(json.dumps(measure(cluster, Path(folder), given.shapes), indent=1))
 

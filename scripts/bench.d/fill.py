@@ -21,7 +21,8 @@ def request(number: int, inserts: int) -> bytes:
 
 
 def main() -> None:
-    address, tasks = sys.argv[1], int(sys.argv[2])
+    address = sys.argv[1]
+    tasks = int(sys.argv[2])
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port))) as connection:
         replies = connection.makefile("rb")

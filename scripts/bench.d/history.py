@@ -53,7 +53,8 @@ def cpu_us(pid: int) -> float:
 
 async def run_tasks(url: str, pid: int, count: int) -> tuple[list[str], float]:
     """Insert, claim and delete tasks. Return an id from each batch, and the node's peak memory in MB."""
-    ids, peak_mb = [], 0.0
+    ids = []
+    peak_mb = 0.0
     async with raftq.AsyncClient(url) as client:
         for start in range(0, count, BATCH):
             queue = QUEUES[start // BATCH % len(QUEUES)]

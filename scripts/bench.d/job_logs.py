@@ -65,7 +65,8 @@ def measure(folder: Path, batches: int, logs: str) -> tuple[float, float, float]
             jobs = wait_for(batches * BATCH - 1, client, worker)
             children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split()
             pids = [cluster["n1"].pid, worker.pid, *map(int, children)]
-            before_us, began_s = {pid: cpu_us(pid) for pid in pids}, time.perf_counter()
+            before_us = {pid: cpu_us(pid) for pid in pids}
+            began_s = time.perf_counter()
             wait_for(0, client, worker)
             rate = jobs / (time.perf_counter() - began_s)
             # The search also flushes the last history records, so that their CPU time is counted.

@@ -205,10 +205,12 @@ def seconds_of(step: Callable[[], object]) -> float:
 def watch(jobs: int, worker: "subprocess.Popen[bytes]") -> float:
     """Wait until no job is left, and return the jobs per second since the first job finished."""
     give_up_at_s = time.perf_counter() + WORKER_S
-    first_s, first_left = 0.0, 0
+    first_s = 0.0
+    first_left = 0
     while count := left():
         if not first_s and count < jobs:
-            first_s, first_left = time.perf_counter(), count
+            first_s = time.perf_counter()
+            first_left = count
         if time.perf_counter() > give_up_at_s or worker.poll() is not None:
             raise SystemExit(f"{LIBRARY}: {count} jobs are left")
         time.sleep(POLL_S)

@@ -46,14 +46,16 @@ def measure(history: str, jobs: int) -> tuple[float, float]:
         tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder,
         LocalCluster(Path(folder) / "data", 1) as cluster,
     ):
-        app, pid = raftq.App("/bench", cluster.text_url()), cluster["n1"].pid
+        app = raftq.App("/bench", cluster.text_url())
+        pid = cluster["n1"].pid
         job = app.job(nothing)
         app.client.configure("/bench/*", history=history)
         for _ in range(jobs // BATCH):
             with app.batch():
                 for _ in range(BATCH):
                     job.enqueue()
-        before_bytes, before_s = written_bytes(pid), cpu_s(pid)
+        before_bytes = written_bytes(pid)
+        before_s = cpu_s(pid)
         asyncio.run(work_off(app, job.queue))
         stats = app.client.history_stats()  # this call also flushes the last history records
         recorded = sum(period.finished for period in stats.periods)

@@ -38,7 +38,8 @@ def run_node() -> None:
     from raftq_cluster.__main__ import main as raftqd
     from raftq_cluster.service.service import Service
 
-    path, start = Path(os.environ[BLOCKS], f"{os.getpid()}.json"), Service.start
+    path = Path(os.environ[BLOCKS], f"{os.getpid()}.json")
+    start = Service.start
 
     path.write_text("[0, 0]\n")
 
@@ -60,7 +61,9 @@ def run_node() -> None:
 
 async def send(url: str, seconds: float) -> dict[str, int]:
     """Insert, claim and delete large values while renewing a lease. Return the counts of values and lost leases."""
-    counts, value, end_s = {"values": 0, "lost": 0}, "x" * VALUE_BYTES, time.monotonic() + seconds
+    counts = {"values": 0, "lost": 0}
+    value = "x" * VALUE_BYTES
+    end_s = time.monotonic() + seconds
     async with raftq.AsyncClient(url, timeout=120) as client:
 
         async def renew() -> None:
@@ -102,7 +105,8 @@ def peak_bytes(pid: str) -> int:
 
 def measure(cluster: LocalCluster, blocks: Path, given: argparse.Namespace) -> list[object]:
     """Run the benchmark. Large values go through a follower, which adds a hop, and small ones to the leader."""
-    leader, follower = cluster.leader(), cluster[cluster.follower()]
+    leader = cluster.leader()
+    follower = cluster[cluster.follower()]
     term = cluster.status(leader)["term"]
     url = follower.text_url if given.protocol == "text" else f"http://{follower.facts['http']}"
     command = [sys.executable, __file__, "--seconds", str(given.seconds), "--send", url]

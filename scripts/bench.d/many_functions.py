@@ -53,7 +53,8 @@ async def start_app(
     cluster = stack.enter_context(LocalCluster(folder / "data", 1, *flags))
     os.environ["RAFTQ_TOKEN"] = token
     app = raftq.App("/shop", cluster.text_url())
-    finished, random = asyncio.Queue[str](), Random(1)
+    finished = asyncio.Queue[str]()
+    random = Random(1)
 
     async def note(text: str) -> None:
         finished.put_nowait(text)

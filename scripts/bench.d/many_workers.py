@@ -47,7 +47,10 @@ def run_workers(url: str, count: int) -> None:
 
 def measure(cluster: LocalCluster, url: str, leader: str, seconds: float) -> dict[str, int]:
     with raftq.Client(url, timeout=5) as producer, raftq.Client(url) as operator:
-        term, inserts, failed, longest_s = operator.cluster().term, 0, 0, 0.0
+        term = operator.cluster().term
+        inserts = 0
+        failed = 0
+        longest_s = 0.0
         cluster[leader].kill()
         end_s = time.monotonic() + seconds
         while (began_s := time.monotonic()) < end_s:

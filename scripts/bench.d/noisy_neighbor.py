@@ -28,7 +28,8 @@ from raftq.wire.tokens import digest_of, entry_text
 CONNECTIONS = 16
 IN_FLIGHT = 16
 PARTS = 1_000
-LARGE_TASKS, LARGE_BYTES = 20, 500_000
+LARGE_TASKS = 20
+LARGE_BYTES = 500_000
 
 
 def call(verb: str, **fields: object) -> bytes:

@@ -83,7 +83,8 @@ def wal_mb(node: NodeProcess, dsn: str, scale: float) -> float:
             return sql.execute("SELECT max(index) FROM wal.snapshot").fetchone()
 
         fill(node, round(BACKLOG_BYTES * scale / VALUE_BYTES))
-        before, old_index = position(), snapshot_index()
+        before = position()
+        old_index = snapshot_index()
         for _ in range(round(TASKS * scale / 100)):
             client.modify(inserts=[raftq.Insert("/small", number) for number in range(100)])
             client.modify(deletes=client.claim("/small", limit=100))
@@ -96,7 +97,8 @@ def wal_mb(node: NodeProcess, dsn: str, scale: float) -> float:
 
 async def round_trips(folder: Path, pooler: Pooler) -> float:
     def enqueue_s(client: raftq.Client, delay_s: float) -> float:
-        proxy.delay_s, times = delay_s, []
+        proxy.delay_s = delay_s
+        times = []
         for _ in range(40):
             time.sleep(0.15 * random())  # enqueue at a random moment between two polls
             began_s = time.monotonic()
@@ -129,7 +131,8 @@ def main() -> None:
     server = PostgresServer(SERVER)
     try:
         with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name:
-            folder, dsn = Path(name), server.start().dsn
+            folder = Path(name)
+            dsn = server.start().dsn
             figures = own_figures(server, 256, 10 * scale, SOURCES)[:1]
             pooler = Pooler(folder, server.port)
             costs = (

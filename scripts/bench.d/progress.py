@@ -40,8 +40,10 @@ BACKLOG: Final = 30_000
 
 async def healthy_waits_s(url: str, scale: float, spread_s: int) -> tuple[int, float]:
     """Return how many healthy jobs have run, and their median wait, including the jobs that still wait."""
-    app, random = raftq.App(f"/hooks{spread_s}", url), Random(1)
-    enqueued_s, ran_s = list[float](), dict[int, float]()
+    app = raftq.App(f"/hooks{spread_s}", url)
+    random = Random(1)
+    enqueued_s = list[float]()
+    ran_s = dict[int, float]()
 
     @app.job(max_running_per_group=1)
     async def deliver(number: int | None) -> None:
@@ -65,7 +67,8 @@ async def healthy_waits_s(url: str, scale: float, spread_s: int) -> tuple[int, f
 
 def finished_workflows(scale: float) -> int:
     """Return how many workflows the state machine lets finish, in virtual time."""
-    pool, load = Pool(1, slots=8), Load("", 100, runs=9, delay_ms=1_000, is_workflow=True)
+    pool = Pool(1, slots=8)
+    load = Load("", 100, runs=9, delay_ms=1_000, is_workflow=True)
     pool.add(load, round(20_000 * scale))
     pool.run(round(120_000 * scale))
     return pool.finished[load]
@@ -73,7 +76,9 @@ def finished_workflows(scale: float) -> int:
 
 async def job_cpu_us(cluster: LocalCluster, groups: int, jobs: int) -> float:
     """Return the CPU time of the node and the worker for one job, without that of the producer."""
-    app, left, has_finished = raftq.App(f"/cost{groups}", cluster.text_url()), jobs, asyncio.Event()
+    app = raftq.App(f"/cost{groups}", cluster.text_url())
+    left = jobs
+    has_finished = asyncio.Event()
 
     @app.job
     async def nothing() -> None:

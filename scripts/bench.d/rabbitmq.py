@@ -101,7 +101,8 @@ class RaftqConnection(asyncio.Protocol):
     """A text-protocol connection, used by a producer or by a worker that acks each task and claims the next."""
 
     def __init__(self, queue: bytes, load: Load) -> None:
-        self._queue, self._load = queue, load
+        self._queue = queue
+        self._load = load
         self._rest = b""
         self._out: list[bytes] = []
 
@@ -146,7 +147,8 @@ class RaftqPair:
         self._insert = b"1 enq %b %d %b\n" % (queue.encode(), len(VALUE), VALUE)
         wait = {"queues": [queue], "claimant": "worker", "wait_ms": 60_000}
         self._wait = b"2 call claim 0 %b\n" % json.dumps(wait).encode()
-        self._producer, self._worker = producer, worker
+        self._producer = producer
+        self._worker = worker
         self._task: dict[str, Any] = {}
         self._worker[1].write(self._wait)
 
@@ -248,7 +250,8 @@ class RabbitMq:
         return made
 
     async def pair(self, *, is_near: bool) -> Pair:
-        queue, made = f"bench-{next(_numbers)}", RabbitMqPair()
+        queue = f"bench-{next(_numbers)}"
+        made = RabbitMqPair()
         made.producer = await self._connect(queue)
         await made.producer.declare()
         await made.producer.confirm()
@@ -302,7 +305,8 @@ async def rate_of(system: System, workers: int, prefetch: int, seconds: float) -
     load = Load()
     end = await system.work(load, workers, prefetch)
     await asyncio.sleep(WARM_UP_S)
-    began_s, done = time.perf_counter(), load.done
+    began_s = time.perf_counter()
+    done = load.done
     await asyncio.sleep(seconds)
     rate = (load.done - done) / (time.perf_counter() - began_s)
     end()

@@ -42,7 +42,8 @@ SOURCES: Final = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
 
 
 async def run_jobs(node: NodeProcess, batches: int, *, keeps: bool) -> None:
-    app, finished = raftq.App("/shop", node.text_url), asyncio.Queue[int]()
+    app = raftq.App("/shop", node.text_url)
+    finished = asyncio.Queue[int]()
 
     @app.job(keep="1h" if keeps else None)
     async def touch(number: int) -> int:
@@ -156,7 +157,8 @@ def main() -> None:
     parser.add_argument("--postgres", action="store_true", help="use that backend")
     parser.add_argument("--keep", action="store_true", help="keep the results")
     parser.add_argument("--backlog", type=int, default=0, help="jobs that wait meanwhile")
-    given, flags = parser.parse_args(), list[str]()
+    given = parser.parse_args()
+    flags = list[str]()
     cases = {
         "PostgreSQL": given.postgres,
         "kept results": given.keep,

@@ -54,8 +54,10 @@ class Operations:
             return [await flow.child(child) for _ in range(8)]
 
         self.app = app = raftq.App("/bench", url, timeout=60)
-        child, self._nap = app.job(now), app.job(keep="1h")(nap)
-        self._steps, self._signalled = app.workflow(steps), app.workflow(signalled)
+        child = app.job(now)
+        self._nap = app.job(keep="1h")(nap)
+        self._steps = app.workflow(steps)
+        self._signalled = app.workflow(signalled)
         self._children = app.workflow(children)
         self._unserved = raftq.App("/unserved", app.client).job(now)
 
@@ -78,7 +80,8 @@ class Operations:
             jobs = [await self._nap.aenqueue() for _ in range(10 * SLOTS)]
         await asyncio.to_thread(self.app.client.wait_empty, self._nap.queue)
         spans = await asyncio.gather(*[job.aresult() for job in jobs])
-        starts, ends = sorted(span[0] for span in spans), sorted(span[1] for span in spans)
+        starts = sorted(span[0] for span in spans)
+        ends = sorted(span[1] for span in spans)
         return mean(start - end for start, end in zip(starts[SLOTS:], ends, strict=False))
 
     async def signal(self) -> float:
@@ -105,7 +108,8 @@ OPERATIONS: Final = {
 
 
 async def count(url: str) -> dict[str, float]:
-    operations, counts = Operations(url), {}
+    operations = Operations(url)
+    counts = {}
     worker = operations.app.worker(concurrency=SLOTS)
     serving = asyncio.create_task(worker.serve())
     for name, measure in OPERATIONS.items():

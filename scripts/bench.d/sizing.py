@@ -60,8 +60,11 @@ def usage_of(cluster: LocalCluster, folder: Path) -> list[int]:
 
 async def slopes(cluster: LocalCluster, folder: Path, case: str, scale: float) -> list[float]:
     """Return the bytes of each resource for one item."""
-    (count, define), app = CASES[case], raftq.App("/bench", cluster.text_url())
-    function, batch, samples = define(app), max(1, round(count * scale / SAMPLES)), []
+    count, define = CASES[case]
+    app = raftq.App("/bench", cluster.text_url())
+    function = define(app)
+    batch = max(1, round(count * scale / SAMPLES))
+    samples = []
     async with serving(app), raftq.AsyncClient(cluster.text_url()) as client:
         for _ in range(WARM_UP_SAMPLES + SAMPLES):
             await asyncio.gather(*[function.aenqueue() for _ in range(batch)])
@@ -80,7 +83,8 @@ async def slopes(cluster: LocalCluster, folder: Path, case: str, scale: float) -
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the items")
-    scale, rows = parser.parse_args().scale, []
+    scale = parser.parse_args().scale
+    rows = []
     for case in CASES:
         with (
             tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder,

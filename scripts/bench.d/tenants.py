@@ -24,8 +24,10 @@ import raftq
 from local_cluster import LocalCluster
 from raftq_cluster.core import operations as op
 
-QUICK_JOBS, QUICK_S = 300, 0.05
-SLOW_JOBS, SLOW_S = 80, 5.0
+QUICK_JOBS = 300
+QUICK_S = 0.05
+SLOW_JOBS = 80
+SLOW_S = 5.0
 LIMIT_S: Final = 20
 GROUPS: Final = 10_000
 RUNNING_ROUNDS: Final = 10  # for how many rounds of ``BATCH`` claims a task runs
@@ -33,7 +35,9 @@ RUNNING_ROUNDS: Final = 10  # for how many rounds of ``BATCH`` claims a task run
 
 async def quick_jobs_per_s(url: str, limit_s: float) -> float:
     """Return the rate of the quick tenant, until its backlog is done or the time is up."""
-    app, done, has_finished = raftq.App("/tenants", url), list[float](), asyncio.Event()
+    app = raftq.App("/tenants", url)
+    done = list[float]()
+    has_finished = asyncio.Event()
 
     @app.job(max_running_per_group=8)
     async def hook(seconds: float) -> None:
@@ -47,7 +51,8 @@ async def quick_jobs_per_s(url: str, limit_s: float) -> float:
         for group in ["slow", "slow-too"] * SLOW_JOBS + ["quick"] * QUICK_JOBS:
             hook.options(group=group).enqueue(QUICK_S if group == "quick" else SLOW_S)
     worker = app.worker(concurrency=10)
-    serving, began_s = asyncio.create_task(worker.serve()), time.perf_counter()
+    serving = asyncio.create_task(worker.serve())
+    began_s = time.perf_counter()
     with suppress(TimeoutError):
         await asyncio.wait_for(has_finished.wait(), limit_s)
     rate = len(done) / (time.perf_counter() - began_s)
@@ -58,10 +63,12 @@ async def quick_jobs_per_s(url: str, limit_s: float) -> float:
 
 def claims_per_s(groups: int) -> float:
     """Return the claims per CPU second of the median round, while all groups have a backlog and some a running task."""
-    log, claim = Log(), op.Claim(op.CLAIM, (), "bench", (QUEUE,), 30_000, 1, False)
+    log = Log()
+    claim = op.Claim(op.CLAIM, (), "bench", (QUEUE,), 30_000, 1, False)
     inserts = [insert(str(n))._replace(group=str(n % groups)) for n in range(4 * groups)]
     log.apply([modify(inserts=(part,)) for part in inserts])
-    running, rounds_s = list[Any](), []
+    running = list[Any]()
+    rounds_s = []
     for _ in range(3 * groups // BATCH):
         began_s = time.process_time()
         running.append(log.apply([claim] * BATCH))

@@ -71,8 +71,10 @@ async def until_idle(client: raftq.AsyncClient, queue: str) -> None:
 
 
 async def marginal_bytes(cluster: LocalCluster, body: Any, count: int) -> float:
-    app, batch = raftq.App("/bench", cluster.text_url()), max(1, count // SAMPLES)
-    function, samples = app.workflow(body), []
+    app = raftq.App("/bench", cluster.text_url())
+    batch = max(1, count // SAMPLES)
+    function = app.workflow(body)
+    samples = []
     async with serving(app), raftq.AsyncClient(cluster.text_url()) as client:
         for _ in range(WARM_UP_SAMPLES + SAMPLES):
             await asyncio.gather(*[function.aenqueue() for _ in range(batch)])

@@ -56,7 +56,8 @@ async def revised(step: Callable[[Order], Awaitable[Order]], number: int) -> int
 async def in_raftq() -> AsyncIterator[Calls]:
     import raftq
 
-    app, bump = raftq.App("/bench", URL), raftq.Signal("bump", int, reply=int)
+    app = raftq.App("/bench", URL)
+    bump = raftq.Signal("bump", int, reply=int)
 
     @app.workflow
     async def steps(flow: raftq.AsyncFlow, number: int) -> int:
@@ -103,7 +104,8 @@ async def in_dbos() -> AsyncIterator[Calls]:
     """Set up DBOS. Workflows run in their caller, which is faster than a queue. An update is a message and an event."""
     dbos = import_module("dbos").DBOS
     dbos(config={"name": "bench", "system_database_url": URL, "log_level": "ERROR"})
-    step, model_step = dbos.step()(add), dbos.step()(revise)
+    step = dbos.step()(add)
+    model_step = dbos.step()(revise)
 
     async def steps(number: int) -> int:
         total = 0
@@ -129,7 +131,8 @@ async def in_dbos() -> AsyncIterator[Calls]:
         await dbos.send_async(handle.workflow_id, str(number), "bump")
         return await dbos.get_event_async(handle.workflow_id, str(number))
 
-    child_workflow, counter_workflow = dbos.workflow()(child), dbos.workflow()(counter)
+    child_workflow = dbos.workflow()(child)
+    counter_workflow = dbos.workflow()(counter)
     calls = Calls(
         dbos.workflow()(steps), dbos.workflow()(model_steps), dbos.workflow()(fan_out), update
     )
@@ -141,8 +144,10 @@ async def in_dbos() -> AsyncIterator[Calls]:
 def restate_app() -> Any:
     """Return the Restate application. An update is a call that changes the state of a virtual object."""
     restate = import_module("restate")
-    flow, jobs = restate.Workflow("flow"), restate.Service("jobs")
-    model_flow, counter = restate.Workflow("model_flow"), restate.VirtualObject("counter")
+    flow = restate.Workflow("flow")
+    jobs = restate.Service("jobs")
+    model_flow = restate.Workflow("model_flow")
+    counter = restate.VirtualObject("counter")
 
     async def steps(context: Any, number: int) -> int:
         total = 0
@@ -209,7 +214,8 @@ async def in_restate() -> AsyncIterator[Calls]:
 
 async def rate(call: Call, number: Callable[[], int], callers: int, seconds: float) -> float:
     """Return the calls per second. Each caller makes at least one."""
-    began_s, done = time.perf_counter(), 0
+    began_s = time.perf_counter()
+    done = 0
 
     async def keep_calling() -> None:
         nonlocal done
@@ -223,7 +229,8 @@ async def rate(call: Call, number: Callable[[], int], callers: int, seconds: flo
 
 
 async def main() -> None:
-    seconds, updates = float(SECONDS), count(1)
+    seconds = float(SECONDS)
+    updates = count(1)
     async with {"DBOS": in_dbos, "Restate": in_restate}.get(LIBRARY, in_raftq)() as calls:
         await rate(calls.steps, lambda: 2, 8, 0.5)  # opens the connections
         figures = [

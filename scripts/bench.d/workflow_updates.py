@@ -42,7 +42,8 @@ def application(url: str) -> tuple[raftq.App, Any]:
 
 def measure(url: str, pids: list[int], updates: int) -> dict[int, float]:
     """Return the mean CPU milliseconds per update in each window, keyed by the number of its last update."""
-    handle, costs = application(url)[1].enqueue(), {}
+    handle = application(url)[1].enqueue()
+    costs = {}
     handle.update(BUMP, 0, timeout="1m")  # waits for the worker's start
     for last in range(WINDOW, updates + 1, WINDOW):
         before_s = time.process_time() + sum(map(cpu_s, pids))

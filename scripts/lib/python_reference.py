@@ -68,7 +68,8 @@ def _section(level: str, name: str, value: Any) -> Iterator[str]:
         yield from _function(f"{level} {name}", value)
         return
     yield from (f"{level} {name}", "", *_docstring(value))
-    fields, methods = _fields(value), _methods(value)
+    fields = _fields(value)
+    methods = _methods(value)
     elsewhere: list[str] = []  # the members that another section describes
     if mirrored := _MIRRORS.get(value):
         elsewhere = [

@@ -48,7 +48,8 @@ def main() -> int:
     )
     seeds = list(itertools.islice(wanted, options.episodes))
     print(f"Running the seeds {seeds[0]} to {seeds[-1]}", flush=True)
-    failed, started = Counter[str](), time.monotonic()
+    failed = Counter[str]()
+    started = time.monotonic()
     with ProcessPoolExecutor(options.jobs) as pool:
         for done in range(0, len(seeds), _PROGRESS_EVERY):
             block = seeds[done : done + _PROGRESS_EVERY]

@@ -114,7 +114,8 @@ class Binder:
             return {"options": part.options._replace(seen=seen)}
         if type(part) not in (op.Append, op.Trim, op.Emit):
             return {}
-        task, logs = self._machine.tasks.get(part.id), self._machine.logs_of(part.id)
+        task = self._machine.tasks.get(part.id)
+        logs = self._machine.logs_of(part.id)
         if type(part) is op.Trim:
             return {"position": max(0, logs.log(part.log).end + part.position)}
         claims = max(0, part.claims + (0 if task is None else task.work.claims))
@@ -147,7 +148,8 @@ class Binder:
         progress = self._machine.import_progress
         if progress is None:
             self.importing = self.backup
-        file, done = self.importing, 0 if progress is None else progress.parts
+        file = self.importing
+        done = 0 if progress is None else progress.parts
         if operation.step in ("begin", "replace", "abandon"):
             return operation._replace(id=file.id, number=file.seq)
         if done < len(file.parts):

@@ -48,7 +48,8 @@ class CeilingDrawer:
 
     def draw(self) -> Ceilings:
         pick: Any = self._pick
-        sizes, prefix = bytes_by_prefix(self._machine), pick("aab")
+        sizes = bytes_by_prefix(self._machine)
+        prefix = pick("aab")
         max_bytes = max(0, sizes[prefix] + pick(_ROOMS)) // pick((1, 1, 2))
         cap = PrefixCap(prefix, pick((None, None, 1, 3)), pick((None, max_bytes, max_bytes)))
         limit = StoreLimit(
@@ -75,7 +76,8 @@ class _Checker:
     def __init__(self, machine: Machine, modify: op.Modify) -> None:
         self._machine = machine
         self._modify = modify
-        self._bytes, self._tasks = bytes_by_prefix(machine), _tasks_by_prefix(machine)
+        self._bytes = bytes_by_prefix(machine)
+        self._tasks = _tasks_by_prefix(machine)
         self._inbox = _inbox_ends(machine)
         applied, _ = live_workflows.split_cancellations(machine, modify)
         self._charged = growth_of(machine, applied, task_keys.plan(machine, modify).duplicates)
@@ -86,7 +88,8 @@ class _Checker:
     def _credit_returns(self) -> None:
         """Exempt cancelled workflows that have returned from another prefix, to run their undos, from the limits."""
         for old in self._cancelled:
-            task, logs = self._machine.tasks.get(old.id), self._machine.logs_of(old.id)
+            task = self._machine.tasks.get(old.id)
+            logs = self._machine.logs_of(old.id)
             home = prefix_of(old.origin)
             is_back = task is not None and task.queue.name == old.origin
             if is_back and home != prefix_of(old.queue) and logs.has_unread_cancel():
@@ -99,7 +102,8 @@ class _Checker:
 
         These are cancellation messages, child outcomes (without their results), and links between tasks with one key.
         """
-        machine, before = self._machine, self._bytes.total()
+        machine = self._machine
+        before = self._bytes.total()
         for id_ in _inbox_ends(machine) - self._inbox:
             for record in read(machine, id_, INBOX).trimmed(self._inbox[id_]).records:
                 if record.type != SIGNAL:
@@ -111,7 +115,8 @@ class _Checker:
         return self._bytes.total() - before
 
     def check(self, outcome: Any) -> None:
-        modify, ceilings = self._modify, Ceilings(*op.header_of(self._modify).ceilings)
+        modify = self._modify
+        ceilings = Ceilings(*op.header_of(self._modify).ceilings)
         if isinstance(outcome, Refused):
             lacks_space = outcome.code == STORE_FULL and "key" not in outcome.limit_name
             require(not (lacks_space and _only_ends(modify)), "ending a task needs space", modify)
@@ -120,7 +125,8 @@ class _Checker:
         store_bytes = self._bytes.total()
         self._credit_returns()
         free_bytes = self._credit_own_writes(outcome)
-        sizes, tasks = bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
+        sizes = bytes_by_prefix(self._machine)
+        tasks = _tasks_by_prefix(self._machine)
         grown = [name for name in sizes if sizes[name] > self._bytes[name]]
         for prefix in grown:
             charged = self._charged.by_prefix.get(prefix)

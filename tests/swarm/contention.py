@@ -40,7 +40,8 @@ def draw_log(seed: int) -> list[bytes]:
                 for _ in range(2)
             ],
         ]
-    log, now_ms = [], 1_800_000_000_000
+    log = []
+    now_ms = 1_800_000_000_000
     for number, operation in enumerate(operations):
         now_ms += pick((0, 100, 500))
         log.append(encode_entry(now_ms, number, [encode_segment([operation])]))

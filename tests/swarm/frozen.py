@@ -89,7 +89,8 @@ class _RecordedEpisode(Episode):
 
     def _apply(self, bound: list[list[Any]], *, is_remote: bool = False) -> None:
         super()._apply(bound, is_remote=is_remote)
-        primary, encoded = self.primary, [*map(encode_segment, bound)]
+        primary = self.primary
+        encoded = [*map(encode_segment, bound)]
         self.log.append(encode_entry(primary.now_ms, seed_of(primary.index), encoded))
 
     def _lower(self, limit: Any, value: int) -> None:

@@ -39,7 +39,8 @@ class FunctionDrawer:
 
     def entry(self) -> Entry:
         """Declare the function of /a, insert or claim a job, or act on one that is claimed."""
-        pick, tasks = self._pick, list(self._machine.tasks.values())
+        pick = self._pick
+        tasks = list(self._machine.tasks.values())
         id_ = pick([task.id for task in tasks if task.work.claimant] or ["a"])
         after = pick(((), (), (id_,)))
         options = op.InsertOptions(
@@ -93,12 +94,12 @@ class FunctionChecker:
 
     def check_completion(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
         """Check that a completed job is kept, dead-lettered or deleted as its options say. ``modify`` has one change."""
-        machine, change = self._machine, op.Change(*modify.changes[0])
-        old, task = before[change.id], machine.tasks.get(change.id)
-        fields, function = (
-            OptionalFields(*old.optional),
-            self._functions.get(old.queue, _UNDECLARED),
-        )
+        machine = self._machine
+        change = op.Change(*modify.changes[0])
+        old = before[change.id]
+        task = machine.tasks.get(change.id)
+        fields = OptionalFields(*old.optional)
+        function = self._functions.get(old.queue, _UNDECLARED)
         require(not is_finished(old), "a job is completed twice", old)
         require(not (fields.cancelled and modify.inserts), "a cancelled job has follow-ups", old)
         if old.origin or old.queue != "/a":
@@ -121,7 +122,8 @@ class FunctionChecker:
 
     def _check_insert(self, insert: op.Insert, row: TaskRow) -> None:
         function = self._functions.get(insert.queue, _UNDECLARED)
-        own, options = OptionalFields(*insert.optional), op.InsertOptions(*insert.options)
+        own = OptionalFields(*insert.optional)
+        options = op.InsertOptions(*insert.options)
         found = OptionalFields(*row.optional)
         if insert.options_from in (FROM_CODE, function.source):
             is_declined = own.not_kept or (bool(function.keep_ms) and not own.keep_ms)

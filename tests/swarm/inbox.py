@@ -71,7 +71,8 @@ class InboxChecker:
     def start_over(self) -> None:
         """Reload the parent links and suspensions from the machine, after an import or a prefix move."""
         self._remember(self._served())
-        self._delivered, self._has_started_over = {}, True
+        self._delivered = {}
+        self._has_started_over = True
         self._parents = {
             task: parent
             for task in self._before
@@ -151,7 +152,8 @@ class InboxChecker:
         """
         if post.id or not post.signal_id:
             return False
-        sender, now_ms = op.header_of(modify).token.removeprefix(op.UNLIMITED), self._machine.now_ms
+        sender = op.header_of(modify).token.removeprefix(op.UNLIMITED)
+        now_ms = self._machine.now_ms
         signal = sender, post.queue, post.key, post.name, post.signal_id
         first, until_ms = self._delivered.get(signal, ("", 0))
         if not any(task.id == id_ and record.type == SIGNAL for task, record in messages):

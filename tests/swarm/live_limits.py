@@ -29,7 +29,8 @@ def is_started(row: TaskRow) -> bool:
 
 def goes_on(machine: Machine, row: TaskRow) -> bool:
     """Return whether a task is a workflow that has started, and has neither been cancelled nor failed permanently."""
-    fields, logs = OptionalFields(*row.optional), machine.logs_of(row.id)
+    fields = OptionalFields(*row.optional)
+    logs = machine.logs_of(row.id)
     if row.origin or row.queue.endswith("/err"):
         may_owe_undos = fields.reason_code not in ("failed", "needs_fork")
         return bool(may_owe_undos and logs.journal.end and not fields.cancelled)
@@ -54,7 +55,8 @@ class LiveLimitChecker:
 
     def start_over(self) -> None:
         """Record the current tasks as the baseline for the next check."""
-        machine, self._before = self._machine, {}
+        machine = self._machine
+        self._before = {}
         for task in machine.tasks.values():
             if (task.id in machine.logs or task.is_held()) and machine.find_task(task.id):
                 row = task.row()
@@ -112,8 +114,10 @@ class LiveLimitChecker:
 
     def _check_end_by_change(self, task: Task, change: op.Change) -> None:
         """Check that a change makes the machine end a replaced workflow only if that workflow cannot continue."""
-        old, options = self._before[task].row, op.ChangeOptions(*change.options)
-        fields, queue = OptionalFields(*old.optional), change.queue or old.queue
+        old = self._before[task].row
+        options = op.ChangeOptions(*change.options)
+        fields = OptionalFields(*old.optional)
+        queue = change.queue or old.queue
         if not fields.replaced or options.cancel or "gc=0" in old.queue or "gc=0" in queue:
             return
         origin = old.origin if queue == old.queue else old.queue * bool(change.err)

@@ -24,14 +24,13 @@ class ScheduleDrawer:
 
     def entry(self) -> Entry:
         """Return an entry that writes a schedule, either as the scheduler or as a client, which must be refused."""
-        pick, tasks = self._pick, self._machine.tasks.values()
+        pick = self._pick
+        tasks = self._machine.tasks.values()
         id_ = pick([task.id for task in tasks if task.queue.name == SCHEDULES] or ["a"])
         other = pick([task.id for task in tasks] or ["a"])
         header = pick((_SCHEDULER, ()))
-        modify, run = (
-            op.Modify(op.MODIFY, (), HOLDER),
-            OptionalFields(schedule="/a k", scheduled_at=1),
-        )
+        modify = op.Modify(op.MODIFY, (), HOLDER)
+        run = OptionalFields(schedule="/a k", scheduled_at=1)
         inserts = [op.Insert("/a", "", is_new_id=True, optional=run)]
         operation = pick((
             modify._replace(header=header, inserts=[op.Insert(SCHEDULES, "", is_new_id=True)]),

@@ -65,7 +65,8 @@ def shrink(failure: Failure) -> Failure:
     """Return a failure of the same check from which no step, operation, part or optional field can be removed."""
     size = 0
     while size != len(repr(failure.steps)):
-        size, position = len(repr(failure.steps)), 0
+        size = len(repr(failure.steps))
+        position = 0
         while position < len(candidates := list(_simpler(failure.steps))):
             again = run_steps(candidates[position])
             if again is not None and again.check == failure.check:

@@ -30,7 +30,8 @@ class StreamDrawer:
 
     def entry(self) -> Entry:
         """Act as a worker that emits and then ends or releases its task, or as the collector of done queues."""
-        pick, tasks = self._pick, self._machine.tasks.values()
+        pick = self._pick
+        tasks = self._machine.tasks.values()
         ended = [task.queue.name for task in tasks if task.has_ended()]
         if ended and pick((False, False, True)):
             collect = op.Collect(op.COLLECT, pick(ended), 2)
@@ -105,7 +106,8 @@ class StreamChecker:
     def _note_emits(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
         now_ms = self._machine.now_ms
         for emit in starmap(op.Emit, op.more_of(modify).emits):
-            task, row = self._tasks[emit.id], before[emit.id]
+            task = self._tasks[emit.id]
+            row = before[emit.id]
             is_writer = _is_by_holder(modify, row) and emit.claims == row.claims
             require(is_writer, "a stream has a second writer", modify, row)
             count = self._in_claim.get(task, 0)

@@ -30,7 +30,8 @@ class Log(NamedTuple):
 
 def read(machine: Machine, id_: str, name: str) -> Log:
     """Read a log as a client does, in the smallest pages."""
-    position, records = 0, list[LogRecord]()
+    position = 0
+    records = list[LogRecord]()
     while True:
         positions: Any = {name: position}
         page = getattr(machine.query(Logs(id_, **positions, max_bytes=0), 0), name)
@@ -67,7 +68,8 @@ class LogChecker:
         """Check that the caller of an accepted modification may write, and apply its trims and appends to the model."""
         if not isinstance(outcome, Modified):
             return
-        machine, more = self._machine, op.more_of(modify)
+        machine = self._machine
+        more = op.more_of(modify)
         caller = None if op.header_of(modify).by else modify.claimant or op.ANONYMOUS
         for id_, name, position in more.trims:
             require(before[id_].claimant == caller, "a log is trimmed by a stranger", modify)

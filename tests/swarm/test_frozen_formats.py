@@ -64,7 +64,8 @@ def test_golden_logs_of_the_newest_format_have_every_operation() -> None:
 def test_golden_logs_detect_a_changed_claim_rule(
     owner: type, method: str, clause: str, replacement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original, changed = getattr(owner, method), dict[str, Any]()
+    original = getattr(owner, method)
+    changed = dict[str, Any]()
     source = textwrap.dedent(inspect.getsource(original))
     assert clause in source
     exec(source.replace(clause, replacement), original.__globals__, changed)

@@ -86,7 +86,9 @@ def used_fields(value: Any) -> Iterator[str]:
 
 
 def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
-    fields, event_kinds, record_kinds = set[str](), set[int](), set[int]()
+    fields = set[str]()
+    event_kinds = set[int]()
+    record_kinds = set[int]()
     for seed in range(-LARGE_SAMPLE, SAMPLE):
         episode = Episode()
         failure = run_seed(seed, episode)

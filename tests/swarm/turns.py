@@ -62,7 +62,8 @@ class _Store:
     """A machine that keeps its log."""
 
     def __init__(self, now_ms: int = START_MS) -> None:
-        self.machine, self.now_ms = Machine(), now_ms
+        self.machine = Machine()
+        self.now_ms = now_ms
         self.log: list[bytes] = []
 
     def do(self, operation: Any) -> Any:
@@ -159,7 +160,8 @@ class _Clients:
         )
 
     def _new_task(self, group: str, key: str = "") -> op.Insert:
-        pick, now_ms = self._pick, self.store.now_ms
+        pick = self._pick
+        now_ms = self.store.now_ms
         key = key or pick(("", "", group + pick("123")))
         return op.Insert(
             "/a", f"t{pick(range(10**6))}", op.AT, pick((0, now_ms - 300, now_ms - 200, now_ms, now_ms + 50)),

@@ -53,7 +53,8 @@ def arguments() -> argparse.Namespace:
 
 def main() -> int:
     given = arguments()
-    rows, ratios = [], []
+    rows = []
+    ratios = []
     try:
         with ExitStack() as kept:
             earlier = kept.enter_context(unpacked(given.beside)) if given.beside else None

@@ -58,7 +58,10 @@ class Partial:
 
 def merge(partials: Iterable[Partial]) -> Partial:
     """Merge partial results into one. Their order does not matter."""
-    files, merges, lost_leases, counts = 0, 1, 0, Counter[str]()
+    files = 0
+    merges = 1
+    lost_leases = 0
+    counts = Counter[str]()
     for partial in partials:
         files += partial.files
         merges += partial.merges
