@@ -3,7 +3,7 @@
 #   kubectl apply --filename deploy/kubernetes.yml
 #   kubectl exec raftq-0 -- raftq cluster
 #
-# scripts/generate manifest makes this file from deploy/chart. With Helm, you can set more: docs/deploying.md#kubernetes.
+# scripts/generate manifest makes this file from deploy/chart. Helm has more settings: docs/deploying.md#kubernetes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

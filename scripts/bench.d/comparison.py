@@ -93,7 +93,9 @@ def _redis(folder: Path) -> Iterator[str]:
         ["redis-server", *options.split(), "", "--dir", folder], stdout=subprocess.DEVNULL
     )
     try:
-        while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True, check=False).returncode:  # fmt: skip
+        while subprocess.run(
+            ["redis-cli", "-p", str(port), "ping"], capture_output=True, check=False
+        ).returncode:
             if server.poll() is not None:
                 raise SystemExit("Redis does not start")
             time.sleep(0.05)

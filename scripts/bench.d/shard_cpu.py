@@ -85,7 +85,8 @@ def main() -> None:
         "in two shards at once": f"x{ratio:.2f} of one shard",
     }
     print(json.dumps([
-        {"name": f"CPU a cycle {case}", "value": statistics.median(values), "unit": "µs", "better": "lower", "note": note}
+        {"name": f"CPU a cycle {case}", "value": statistics.median(values), "unit": "µs",
+         "better": "lower", "note": note}
         for (case, note), values in zip(notes.items(), zip(*rounds, strict=True), strict=True)
     ]))  # fmt: skip
 

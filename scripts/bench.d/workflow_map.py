@@ -82,9 +82,14 @@ def main() -> None:
         return
     items = round(ITEMS * given.scale)
     figures = [
-        {"name": f"worker CPU for a map of {items:,} items, {case}", "value": measure(workers, items), "unit": "s", "better": "lower"}
+        {
+            "name": f"worker CPU for a map of {items:,} items, {case}",
+            "value": measure(workers, items),
+            "unit": "s",
+            "better": "lower",
+        }
         for workers, case in ((1, "one worker"), (4, "four workers"))
-    ]  # fmt: skip
+    ]
     print(json.dumps(figures))
 
 

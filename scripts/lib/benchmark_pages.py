@@ -87,7 +87,9 @@ SECTIONS: Final = {
     ),
 }  # fmt: skip
 README_ROWS: Final = (
-    ("Celery", SLOTS._replace(label="jobs of 1 KB with kept results; `--concurrency 16`: raftq has threads, Celery processes")),
+    ("Celery", SLOTS._replace(
+        label="jobs of 1 KB with kept results; `--concurrency 16`: raftq has threads, Celery processes"
+    )),
     ("Celery", DEFAULTS._replace(label="the same with defaults: raftq has 1 slot, Celery 2 processes")),
     ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`; one caller, 2 worker processes")),
     ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
@@ -169,7 +171,10 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
         return round(PLOT_LEFT + (PLOT_RIGHT - PLOT_LEFT) * (power - low) / (high - low))
 
     height = 64 + sum(LINE * (len(rows) + 1) + 8 for rows in sections.values())
-    yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-labelledby="title">'
+    yield (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}"'
+        f' width="{WIDTH}" height="{height}" role="img" aria-labelledby="title">'
+    )
     yield '<title id="title">raftq\'s speed divided by that of other systems</title>'
     yield f'<style>\n{CHART_STYLE}\n</style>\n<rect width="{WIDTH}" height="{height}" rx="8"/>'
     yield f'<text x="{x(0) - 10}" y="28" text-anchor="end">← raftq is slower</text>'

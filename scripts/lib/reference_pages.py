@@ -68,9 +68,15 @@ _FIXED: Final = {
     "max_key_bytes": (names.MAX_KEY_BYTES, "an idempotency key; printable and without spaces"),
     "max_namespace_bytes": (names.MAX_NAMESPACE_BYTES, "the name of a namespace; printable and without spaces"),
     "max_doc_key_bytes": (names.MAX_DOC_KEY_BYTES, "the key of a doc; any text without NUL"),
-    "max_claim_bytes": (MAX_CLAIM_BYTES, "the docs in the response to a claim of docs: their values, and 350 bytes for each"),
+    "max_claim_bytes": (
+        MAX_CLAIM_BYTES, "the docs in the response to a claim of docs: their values, and 350 bytes for each"
+    ),
     "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
-    "max_stored_key_bytes": (MAX_STORED_KEY_BYTES, "memory for idempotency keys and their stored responses. Above it, only inserts are refused, and everything at twice as much"),
+    "max_stored_key_bytes": (
+        MAX_STORED_KEY_BYTES,
+        "memory for idempotency keys and their stored responses."
+        " Above it, only inserts are refused, and everything at twice as much",
+    ),
     "max_header_bytes": (MAX_HEADER_BYTES, "one HTTP header of a request"),
     "max_parameters": (MAX_PARAMETERS, "query parameters of a request"),
 }  # fmt: skip

@@ -93,7 +93,7 @@ class FunctionChecker:
                     self._check_insert(insert, self._machine.tasks[insert.id].row())
 
     def check_completion(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
-        """Check that a completed job is kept, dead-lettered or deleted as its options say. ``modify`` has one change."""
+        """Check that a completed job is kept, dead-lettered or deleted as its options say."""
         machine = self._machine
         change = op.Change(*modify.changes[0])
         old = before[change.id]
