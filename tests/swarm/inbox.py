@@ -213,7 +213,7 @@ class InboxChecker:
         )
         for _, record in outcomes:
             is_right = record.reason_code or record.value == results.get(record.id, b"")
-            require(is_right, "an outcome has another result", record)
+            require(is_right, "an outcome has a different result", record)
 
     def _reason_code(self, child: Task, modify: op.Modify) -> str:
         fields = OptionalFields(*child.shared.optional)
@@ -306,7 +306,7 @@ class InboxChecker:
                 is_awake and has_messages, "a cancellation does not reach a workflow", task.row()
             )
         told = [task for task, record in messages if record.type == CANCEL]
-        require(set(told) <= set(cancelled), "a workflow is cancelled by nobody", told)
+        require(set(told) <= set(cancelled), "a workflow is cancelled without a request", told)
         forced = {change[0] for change in modify.changes if op.ChangeOptions(*change[-1]).force}
         forced |= {delete[0] for delete in modify.deletes if op.DeleteOptions(*delete[-1]).force}
         named = {part[0] for part in (*modify.changes, *modify.deletes)}

@@ -77,7 +77,7 @@ class LiveLimitChecker:
             )
             require(
                 is_started(task.row()) == expected,
-                "a workflow has no place, or keeps one",
+                "a workflow's started flag is wrong",
                 task.row(),
             )
         if isinstance(outcome, Modified):

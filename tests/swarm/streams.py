@@ -98,7 +98,7 @@ class StreamChecker:
             found = list(read(machine, task.id, STREAM).records)
             if sum(len(encode(record)) for record in found) >= vars(streams)["MAX_STREAM_BYTES"]:
                 del records[: -len(found)]
-            require(found == records, "a stream has other records", task.row(), found, records)
+            require(found == records, "a stream has different records", task.row(), found, records)
             if not isinstance(outcome, Refused):
                 self._check_key(operation, task, before[task.id])
         self._tasks = dict(machine.tasks)

@@ -72,7 +72,7 @@ class LogChecker:
         more = op.more_of(modify)
         caller = None if op.header_of(modify).by else modify.claimant or op.ANONYMOUS
         for id_, name, position in more.trims:
-            require(before[id_].claimant == caller, "a log is trimmed by a stranger", modify)
+            require(before[id_].claimant == caller, "a log is trimmed without a claim", modify)
             if id_ in machine.tasks:
                 key = (machine.tasks[id_], name)
                 self._expected[key] = self._expected.get(key, Log()).trimmed(position)
@@ -99,5 +99,5 @@ class LogChecker:
                 log, expected = (logs.get((task, name), Log()) for logs in (found, self._expected))
                 if name == INBOX:
                     log = log._replace(records=log.records[: len(expected.records)])
-                require(log == expected, "a log has other records", task.row(), log, expected)
+                require(log == expected, "a log has different records", task.row(), log, expected)
         self._expected = found

@@ -288,7 +288,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         owned_logs.begin_attempt,
         "if is_retry and not state.has_journal(task)",
         "if False",
-        "a stream has other records",
+        "a stream has different records",
         30,
     ),
     "a stream holds its key": (
@@ -400,14 +400,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         task_logs.append_all,
         "state.note_workflow_start(task)",
         "pass",
-        "a workflow has no place, or keeps one",
+        "a workflow's started flag is wrong",
         13,
     ),
     "a workflow keeps its place in a move": (
         modification._as_moved,
         "is_started(row.optional)",
         "False",
-        "a workflow has no place, or keeps one",
+        "a workflow's started flag is wrong",
         49,
     ),
     "a limit blocks wake-ups": (
