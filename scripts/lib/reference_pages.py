@@ -74,8 +74,10 @@ _FIXED: Final = {
     "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
     "max_stored_key_bytes": (
         MAX_STORED_KEY_BYTES,
-        "memory for idempotency keys and their stored responses."
-        " Above it, only inserts are refused, and everything at twice as much",
+        (
+            "memory for idempotency keys and their stored responses."
+            " Above it, only inserts are refused, and everything at twice as much"
+        ),
     ),
     "max_header_bytes": (MAX_HEADER_BYTES, "one HTTP header of a request"),
     "max_parameters": (MAX_PARAMETERS, "query parameters of a request"),
