@@ -14,7 +14,9 @@ from raftq_cluster.core.machine import Machine
 from tests.simulation import mutants as simulated
 
 # These mutants access the simulated clock or node, so they cannot run in a real process.
-_SIMULATED_ONLY: Final = frozenset({"expire_by_the_local_clock", "members_of_now_in_snapshots"})
+_SIMULATED_ONLY: Final = frozenset(
+    {"expire_by_the_local_clock", "snapshot_uncommitted_configuration"}
+)
 
 
 def commit_alone(patch: Any) -> None:

@@ -77,7 +77,7 @@ def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("bug", "faults", "minutes", "finding"),
     [
-        ("pass_over_keys", "none", "0.05", "VIOLATION: different response"),
+        ("ignore_idempotency_keys", "none", "0.05", "VIOLATION: different response"),
         # The next two runs end early, because a node exits when it detects that its state has diverged.
         ("commit_alone", "isolate_leader", "0.5", "VIOLATION: "),
         ("expire_by_the_wall_clock", "none", "0.5", " differs from that of "),

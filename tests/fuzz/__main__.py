@@ -13,11 +13,11 @@ from tests.fuzz.corpus import (
     MAX_FOUND,
     MAX_FOUND_BYTES,
     NAMES,
-    keep,
-    kept,
-    seeded,
+    input_name,
+    load_corpus,
+    save_corpus,
     target,
-    word_of,
+    with_fresh_seeds,
 )
 
 SCRATCH: Final = Path(".fuzz")  # libFuzzer's working corpus and crashes; not committed
@@ -33,17 +33,19 @@ class Search(NamedTuple):
     name: str
     seconds: float
     executions: int
-    met: int  # the number of inputs in the working corpus, including those from earlier searches
+    corpus_size: (
+        int  # the number of inputs in the working corpus, including those from earlier searches
+    )
     peak_mib: int
     crashes: list[Path]  # the crash files that this search has created
     code: int = 0  # libFuzzer's exit code, which also reveals a crash whose file already existed
 
-    def what_came(self) -> str:
+    def crash_summary(self) -> str:
         """Return the text for the "crashes" column of the report."""
-        words = [str(path) for path in self.crashes]
+        labels = [str(path) for path in self.crashes]
         if self.code or not self.executions:
-            words.append(f"it did not come to its end (exit code {self.code})")
-        return " ".join(words) or "none"
+            labels.append(f"it did not come to its end (exit code {self.code})")
+        return " ".join(labels) or "none"
 
     def is_clean(self) -> bool:
         """Return whether the search ran to completion without a crash."""
@@ -55,8 +57,8 @@ def search(name: str, seconds: int) -> Search:
     corpus, crashes = SCRATCH / name, SCRATCH / "crashes"
     corpus.mkdir(parents=True, exist_ok=True)
     crashes.mkdir(exist_ok=True)
-    for word, data in kept(name).items():
-        (corpus / word).write_bytes(data)
+    for label, data in load_corpus(name).items():
+        (corpus / label).write_bytes(data)
     before = set(crashes.iterdir())
     flags = [
         f"-max_total_time={seconds}", f"-max_len={MAX_INPUT_BYTES}", f"-timeout={MAX_INPUT_S}",
@@ -64,45 +66,47 @@ def search(name: str, seconds: int) -> Search:
         "-verbosity=1", str(corpus),
     ]  # fmt: skip
     began_s = time.monotonic()
-    ran = subprocess.run(
-        [sys.executable, "-m", "tests.fuzz.searching", name, *flags],
+    process = subprocess.run(
+        [sys.executable, "-m", "tests.fuzz.libfuzzer", name, *flags],
         capture_output=True, text=True, errors="replace", check=False,
     )  # fmt: skip
     took_s = time.monotonic() - began_s
     found = sorted(set(crashes.iterdir()) - before)
-    if found or ran.returncode:
-        print(ran.stdout[-3_000:], ran.stderr[-3_000:], sep="\n", file=sys.stderr)
-    statistics = {word: int(number) for word, number in _STATISTIC.findall(ran.stderr)}
+    if found or process.returncode:
+        print(process.stdout[-3_000:], process.stderr[-3_000:], sep="\n", file=sys.stderr)
+    statistics = {label: int(number) for label, number in _STATISTIC.findall(process.stderr)}
     return Search(
         name, took_s, statistics.get("number_of_executed_units", 0), sum(1 for _ in corpus.iterdir()),
-        statistics.get("peak_rss_mb", 0), found, ran.returncode,
+        statistics.get("peak_rss_mb", 0), found, process.returncode,
     )  # fmt: skip
 
 
-def keep_found(name: str) -> None:
+def save_new_inputs(name: str) -> None:
     """Add the inputs with new coverage to the corpus, with libFuzzer's merge."""
-    corpus, least = SCRATCH / name, SCRATCH / f"{name}.least"
-    least.mkdir(exist_ok=True)
-    for path in least.iterdir():
+    corpus, merged = SCRATCH / name, SCRATCH / f"{name}.least"
+    merged.mkdir(exist_ok=True)
+    for path in merged.iterdir():
         path.unlink()
-    for word, data in seeded(name).items():
-        (least / word).write_bytes(data)
-    words = set(seeded(name))
-    again = (SCRATCH / f"search-{name}").absolute()
-    again.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m tests.fuzz.searching {name} "$@"\n')
-    again.chmod(0o700)
+    for label, data in with_fresh_seeds(name).items():
+        (merged / label).write_bytes(data)
+    labels = set(with_fresh_seeds(name))
+    launcher = (SCRATCH / f"search-{name}").absolute()
+    launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m tests.fuzz.libfuzzer {name} "$@"\n')
+    launcher.chmod(0o700)
     subprocess.run(
-        [sys.executable, "-m", "tests.fuzz.searching", name, "-merge=1", str(least), str(corpus)],
+        [sys.executable, "-m", "tests.fuzz.libfuzzer", name, "-merge=1", str(merged), str(corpus)],
         stderr=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
-        env=os.environ | {"RAFTQ_FUZZ_AGAIN": str(again)},
+        env=os.environ | {"RAFTQ_FUZZ_AGAIN": str(launcher)},
         check=True,
     )
-    new = sorted((path.read_bytes() for path in least.iterdir() if path.name not in words), key=len)
-    inputs = seeded(name)
-    room = MAX_FOUND - sum(1 for word in inputs if word.startswith("found-"))
+    new = sorted(
+        (path.read_bytes() for path in merged.iterdir() if path.name not in labels), key=len
+    )
+    inputs = with_fresh_seeds(name)
+    room = MAX_FOUND - sum(1 for label in inputs if label.startswith("found-"))
     fitting = [data for data in new if len(data) <= MAX_FOUND_BYTES and data not in inputs.values()]
-    keep(name, inputs | {word_of(data): data for data in fitting[: max(0, room)]})
+    save_corpus(name, inputs | {input_name(data): data for data in fitting[: max(0, room)]})
 
 
 def main() -> int:
@@ -117,7 +121,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.target == "seeds":
         for name in NAMES:
-            keep(name, seeded(name))
+            save_corpus(name, with_fresh_seeds(name))
         return 0
     if options.input is not None:
         target(options.target).fuzz(options.input.read_bytes())
@@ -130,12 +134,12 @@ def main() -> int:
         done = search(name, options.seconds)
         rate = done.executions / max(done.seconds, 1)
         print(
-            f"{name:18}{done.executions:12,}{rate:10,.0f}{done.met:8}{done.peak_mib:6}  {done.what_came()}",
+            f"{name:18}{done.executions:12,}{rate:10,.0f}{done.corpus_size:8}{done.peak_mib:6}  {done.crash_summary()}",
             flush=True,
         )
         is_clean = is_clean and done.is_clean()
         if options.keep:
-            keep_found(name)
+            save_new_inputs(name)
     return 0 if is_clean else 1
 
 

@@ -23,36 +23,36 @@ class Call(NamedTuple):
     """A client call, whether it is a write, and how to compare its result with the response."""
 
     verb: str
-    changes: bool
+    is_write: bool
     do: Callable[[AsyncClient], Awaitable[Any]]
-    told: Callable[[Any], Any]  # extracts the values to compare from the call's result
-    said: Callable[[Any], Any]  # extracts the same values from the JSON response
+    from_result: Callable[[Any], Any]  # extracts the values to compare from the call's result
+    from_response: Callable[[Any], Any]  # extracts the same values from the JSON response
 
 
 def _ids(tasks: Any) -> list[Any]:
     return [task.id for task in tasks]
 
 
-def _said_ids(name: str) -> Callable[[Any], list[Any]]:
+def _response_ids(name: str) -> Callable[[Any], list[Any]]:
     return lambda document: [task["id"] for task in document[name]]
 
 
 CALLS: Final = (
-    Call("modify", True, lambda client: client.put("q", 1), lambda task: [task.id], _said_ids("inserted")),
+    Call("modify", True, lambda client: client.put("q", 1), lambda task: [task.id], _response_ids("inserted")),
     Call(
         "modify", True,
         lambda client: client.modify(inserts=[Insert("q"), Insert("q", b"x")], deletes=[Target("a", 1)]),
-        lambda modified: _ids(modified.inserted), _said_ids("inserted"),
+        lambda modified: _ids(modified.inserted), _response_ids("inserted"),
     ),
     Call("modify", True, lambda client: client.delete(Target("a", 1)), lambda none: none, lambda _document: None),
-    Call("claim", True, lambda client: client.claim("q", limit=3), _ids, _said_ids("tasks")),
+    Call("claim", True, lambda client: client.claim("q", limit=3), _ids, _response_ids("tasks")),
     Call("renew", True, lambda client: client.renew([Target("a", 1)]), lambda done: _ids(done.renewed),
-         _said_ids("renewed")),
+         _response_ids("renewed")),
     Call("configure", True, lambda client: client.configure("q*", paused=True), lambda none: none,
          lambda _document: None),
     Call("claim_docs", True, lambda client: client.claim_docs(("n", "k")), lambda held: _ids(held.docs),
-         _said_ids("docs")),
-    Call("tasks", False, lambda client: client.tasks("q"), _ids, _said_ids("tasks")),
+         _response_ids("docs")),
+    Call("tasks", False, lambda client: client.tasks("q"), _ids, _response_ids("tasks")),
     Call("task", False, lambda client: client.task("a"), lambda task: task.id, lambda document: document["id"]),
     Call("queues", False, lambda client: client.queues(), lambda found: [queue.name for queue in found],
          lambda document: [queue["name"] for queue in document["queues"]]),
@@ -61,7 +61,7 @@ CALLS: Final = (
          lambda document: document["node"]),
 )  # fmt: skip
 TASK: Final = '{"id":"a","version":1,"queue":"q","at":5,"value":[1]}'
-ANSWERS: Final = (
+RESPONSE_BODIES: Final = (
     f'{{"inserted":[{TASK}],"changed":[],"index":7}}',
     f'{{"inserted":[{TASK},{TASK}],"changed":[]}}',
     '{"inserted":[],"changed":[]}',
@@ -82,22 +82,22 @@ ANSWERS: Final = (
 )
 
 
-async def ask(call: Call, channel: Channel) -> tuple[Any, RaftqError | None]:
+async def make_call(call: Call, channel: Channel) -> tuple[Any, RaftqError | None]:
     """Make a call over ``channel``. Return (result, None), or (None, error) if it raises a ``RaftqError``."""
     client = AsyncClient(
         transport=Failover([channel], timeouts=_ONE_TRY), timeout=TIMEOUT_S, claimant="c"
     )
     try:
-        return call.told(await call.do(client)), None
+        return call.from_result(await call.do(client)), None
     except RaftqError as error:
         return None, error
     finally:
         await client.close()
 
 
-def check_answered(call: Call, answer: bytes, told: Any, error: RaftqError | None) -> None:
+def check_ok_response(call: Call, answer: bytes, result: Any, error: RaftqError | None) -> None:
     """Check the outcome of a call that got a success status with the body ``answer``."""
     if error is None:
-        assert told == call.said(json.loads(answer))
-    elif call.changes:
+        assert result == call.from_response(json.loads(answer))
+    elif call.is_write:
         assert error.code == "outcome_unknown", f"done, perhaps, and reported as {error!r}"

@@ -28,28 +28,32 @@ def target(name: str) -> ModuleType:
     return importlib.import_module(f"tests.fuzz.targets.{name}")
 
 
-def kept(name: str) -> dict[str, bytes]:
+def load_corpus(name: str) -> dict[str, bytes]:
     """Return a target's saved inputs, by name."""
     path = CORPUS / f"{name}.txt"
     lines = path.read_text("ascii").splitlines() if path.exists() else []
-    words = (line.split(" ") for line in lines)
-    return {word: base64.b64decode(text) for word, text in words}
+    labels = (line.split(" ") for line in lines)
+    return {label: base64.b64decode(text) for label, text in labels}
 
 
-def keep(name: str, inputs: dict[str, bytes]) -> None:
+def save_corpus(name: str, inputs: dict[str, bytes]) -> None:
     """Write the inputs of a target."""
-    lines = [f"{word} {base64.b64encode(data).decode()}\n" for word, data in sorted(inputs.items())]
+    lines = [
+        f"{label} {base64.b64encode(data).decode()}\n" for label, data in sorted(inputs.items())
+    ]
     CORPUS.mkdir(exist_ok=True)
     (CORPUS / f"{name}.txt").write_text("".join(lines), "ascii")
 
 
-def seeded(name: str) -> dict[str, bytes]:
+def with_fresh_seeds(name: str) -> dict[str, bytes]:
     """The inputs of a target with its seeds regenerated."""
-    rest = {word: data for word, data in kept(name).items() if not word.startswith("seed-")}
+    rest = {
+        label: data for label, data in load_corpus(name).items() if not label.startswith("seed-")
+    }
     seeds = dict.fromkeys(target(name).seeds())
     return {f"seed-{number:03d}": data for number, data in enumerate(seeds)} | rest
 
 
-def word_of(data: bytes) -> str:
+def input_name(data: bytes) -> str:
     """The name of an input that added coverage."""
     return f"found-{blake2b(data, digest_size=6).hexdigest()}"

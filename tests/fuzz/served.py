@@ -40,11 +40,11 @@ class ErrorLog(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self.heard: list[str] = []
+        self.messages: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         reason = record.exc_info[1] if record.exc_info else ""
-        self.heard.append(f"{record.getMessage()} {reason!r}")
+        self.messages.append(f"{record.getMessage()} {reason!r}")
 
 
 class NoSocket(FakeTransport):
@@ -60,7 +60,7 @@ class NoSocket(FakeTransport):
         self.is_reading_paused = False
 
 
-class Served:
+class FuzzedNode:
     """An in-memory node, which is initially empty."""
 
     def __init__(self, limits: Limits | None) -> None:
@@ -75,7 +75,7 @@ class Served:
         connection = Connection(self.authenticator, self._limits, ack_terminator)
         return connection, FakeTransport(connection)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset the node to an empty state."""
         self._backend._machine = Machine()
         self._backend._random = Random(1)
@@ -105,12 +105,12 @@ class Served:
 
 async def settle(transport: FakeTransport) -> None:
     """Run the event loop until there is no more output."""
-    silent = 0
+    idle_turns = 0
     for _ in range(MAX_TURNS):
-        said = len(transport.writes)
+        writes = len(transport.writes)
         await asyncio.sleep(0)
-        silent = silent + 1 if len(transport.writes) == said else 0
-        if silent > 12:
+        idle_turns = idle_turns + 1 if len(transport.writes) == writes else 0
+        if idle_turns > 12:
             return
 
 
@@ -125,21 +125,21 @@ def no_errors_logged() -> Iterator[None]:
             yield
     finally:
         logger.removeHandler(error_log)
-    loud = [str(event) for event in events if event["log_level"] in ("error", "critical")]
-    assert not error_log.heard + loud, error_log.heard + loud
+    errors = [str(event) for event in events if event["log_level"] in ("error", "critical")]
+    assert not error_log.messages + errors, error_log.messages + errors
 
 
 @asynccontextmanager
-async def served(limits: Limits | None = None) -> AsyncIterator[Served]:
+async def served(limits: Limits | None = None) -> AsyncIterator[FuzzedNode]:
     """Yield a running node, and assert afterwards that no error was logged."""
     with no_errors_logged():
-        node = Served(limits)
+        node = FuzzedNode(limits)
         await node.service.start()
         yield node
         await node.service.stop()
 
 
-class Stage:
+class ReusedNode:
     """A node with an HTTP server that is reused across inputs, because creating it is slower than a request."""
 
     def __init__(self, limits: Limits) -> None:
@@ -148,17 +148,17 @@ class Stage:
         self.node = self._runner.run(self._open())
         atexit.register(self.close)
 
-    async def _open(self) -> Served:
-        node = Served(self._limits)
+    async def _open(self) -> FuzzedNode:
+        node = FuzzedNode(self._limits)
         await node.service.start()
         node.open_http()
         return node
 
-    def run(self, play: Coroutine[Any, Any, None]) -> None:
+    def run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Reset the node, run the coroutine, and assert that no error was logged."""
-        self.node.forget()
+        self.node.reset()
         with no_errors_logged():
-            self._runner.run(play)
+            self._runner.run(coroutine)
 
     def close(self) -> None:
         """Release all resources."""

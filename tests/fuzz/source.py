@@ -17,13 +17,13 @@ class Source:
         self._at = 0
 
     @property
-    def is_over(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether all bytes have been read."""
         return self._at >= len(self._data)
 
     def byte(self) -> int:
         """Consume one byte, or return 0 if the input is exhausted."""
-        if self.is_over:
+        if self.is_exhausted:
             return 0
         self._at += 1
         return self._data[self._at - 1]
@@ -45,38 +45,38 @@ class Source:
         self._at += len(taken)
         return taken
 
-    def blob(self, most: int) -> bytes:
-        """Consume a length of up to ``most``, and then that many bytes."""
-        return self.take(self.below(most + 1))
+    def blob(self, maximum: int) -> bytes:
+        """Consume a length of up to ``maximum``, and then that many bytes."""
+        return self.take(self.below(maximum + 1))
 
     def rest(self) -> bytes:
         """Consume all remaining bytes."""
         return self.take(len(self._data) - self._at)
 
-    def pieces(self, data: bytes, most: int = 12) -> list[bytes]:
+    def chunks(self, data: bytes, maximum: int = 12) -> list[bytes]:
         """Split ``data`` at positions that the input chooses."""
-        cuts = sorted(self.below(len(data) + 1) for _ in range(self.below(most)))
+        cuts = sorted(self.below(len(data) + 1) for _ in range(self.below(maximum)))
         return [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
-def damaged(source: Source, data: bytes) -> bytes:
+def corrupt(source: Source, data: bytes) -> bytes:
     """Return ``data`` with up to four corruptions: flipped bits, or deleted, inserted or overwritten bytes."""
     changed = bytearray(data)
     for _ in range(1 + source.below(4)):
         at = source.below(len(changed) + 1)
-        what = source.below(6)
-        if what == 0 and at < len(changed):
+        choice = source.below(6)
+        if choice == 0 and at < len(changed):
             changed[at] ^= 1 << source.below(8)
-        elif what == 1:
+        elif choice == 1:
             del changed[at:]
-        elif what == 2:
+        elif choice == 2:
             changed[at:at] = source.blob(64) or b"\0"
-        elif what == 3:
+        elif choice == 3:
             del changed[at : at + 1 + source.below(64)]
-        elif what == 4:
+        elif choice == 4:
             size = 1 + source.below(700)
             changed[at : at + size] = bytes(min(size, len(changed) - at))
         else:
-            piece = source.blob(64) or b"\xff"
-            changed[at : at + len(piece)] = piece
+            chunk = source.blob(64) or b"\xff"
+            changed[at : at + len(chunk)] = chunk
     return bytes(changed)

@@ -23,7 +23,7 @@ from raftq_cluster.dialects.sqs import query_protocol
 from raftq_cluster.servers.http import application, requests
 from raftq_cluster.servers.text import parser, replies
 from raftq_cluster.service.refusals import Refusal
-from tests.fuzz.corpus import NAMES, kept, target
+from tests.fuzz.corpus import NAMES, load_corpus, target
 from tests.fuzz.targets import operations
 
 
@@ -124,8 +124,8 @@ OTHERS: Final[list[tuple[str, Any, str, Any]]] = [
 ]
 
 
-def _is_noticed(name: str) -> bool:
-    for data in kept(name).values():
+def _is_caught(name: str) -> bool:
+    for data in load_corpus(name).values():
         try:
             target(name).fuzz(data)
         except Exception:  # noqa: BLE001 - any exception means that the mutant is caught
@@ -138,12 +138,12 @@ def test_every_fuzz_target_has_mutant() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "place", "word", "bug"),
+    ("name", "owner", "attribute", "bug"),
     [*((name, *mutant) for name, mutant in MUTANTS.items()), *OTHERS],
 )
 @pytest.mark.weekly
 def test_fuzz_corpus_catches_mutant(
-    monkeypatch: pytest.MonkeyPatch, name: str, place: Any, word: str, bug: Any
+    monkeypatch: pytest.MonkeyPatch, name: str, owner: Any, attribute: str, bug: Any
 ) -> None:
-    monkeypatch.setattr(place, word, bug)
-    assert _is_noticed(name)
+    monkeypatch.setattr(owner, attribute, bug)
+    assert _is_caught(name)

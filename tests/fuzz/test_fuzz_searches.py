@@ -12,7 +12,7 @@ CRASH = Path("crashes/votes-crash-1")
 
 
 @pytest.mark.parametrize(
-    ("executions", "crashes", "code", "is_clean", "told"),
+    ("executions", "crashes", "code", "is_clean", "summary"),
     [
         (900, [], 0, True, "none"),
         (900, [CRASH], 77, False, f"{CRASH} it did not come to its end (exit code 77)"),
@@ -22,8 +22,8 @@ CRASH = Path("crashes/votes-crash-1")
     ],
 )
 def test_search_that_ended_early_is_not_clean(
-    executions: int, crashes: list[Path], code: int, is_clean: bool, told: str
+    executions: int, crashes: list[Path], code: int, is_clean: bool, summary: str
 ) -> None:
     done = Search("votes", 1.0, executions, 3, 40, crashes, code)
     assert done.is_clean() is is_clean
-    assert done.what_came() == told
+    assert done.crash_summary() == summary

@@ -8,7 +8,7 @@ import structlog
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.fuzz.corpus import NAMES, kept, seeded, target
+from tests.fuzz.corpus import NAMES, load_corpus, target, with_fresh_seeds
 
 # The number of examples for the slow targets, which start a node or a server for each input.
 SLOW = {
@@ -31,7 +31,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 
 
 @st.composite
-def changed(draw: st.DrawFn, inputs: list[bytes]) -> bytes:
+def mutated(draw: st.DrawFn, inputs: list[bytes]) -> bytes:
     """A corpus input, with a few bytes of it changed, removed or added."""
     data = bytearray(draw(st.sampled_from(inputs)))
     for _ in range(draw(st.integers(0, 4))):
@@ -43,16 +43,16 @@ def changed(draw: st.DrawFn, inputs: list[bytes]) -> bytes:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fuzz_target_passes_on_corpus(name: str) -> None:
-    for data in kept(name).values():
+    for data in load_corpus(name).values():
         target(name).fuzz(data)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fuzz_target_passes_on_mutated_corpus(name: str) -> None:
-    fuzz, inputs = target(name).fuzz, [*kept(name).values(), b""]
+    fuzz, inputs = target(name).fuzz, [*load_corpus(name).values(), b""]
 
     @settings(max_examples=SLOW.get(name, EXAMPLES))
-    @given(changed(inputs) | st.binary(max_size=300))
+    @given(mutated(inputs) | st.binary(max_size=300))
     def search(data: bytes) -> None:
         fuzz(data)
 
@@ -61,4 +61,4 @@ def test_fuzz_target_passes_on_mutated_corpus(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fuzz_seeds_are_up_to_date(name: str) -> None:
-    assert kept(name) == seeded(name), "run scripts/fuzz seeds"
+    assert load_corpus(name) == with_fresh_seeds(name), "run scripts/fuzz seeds"

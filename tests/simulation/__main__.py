@@ -18,9 +18,11 @@ from tests.simulation.shrinking import Shrinker
 from tests.simulation.simulation import Result, simulate
 from tests.simulation.summary import Summary, Total, summary_of
 
-TAIL: Final = 60  # how many of the trace's last lines are printed
-ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-MANY: Final = 50  # a series of at least this many seeds saves its results even without --results
+TRACE_LINES: Final = 60  # how many of the trace's last lines are printed
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+MIN_SAVED_SEEDS: Final = (
+    50  # a series of at least this many seeds saves its results even without --results
+)
 
 
 def numbers(text: str) -> tuple[int, ...]:
@@ -47,21 +49,21 @@ def arguments() -> argparse.Namespace:
         help="inject this bug into all nodes",
     )
     add("--results", type=Path, help="go on with the series in this file"
-        f" (from {MANY} seeds on, build/simulation/NODES.results)")  # fmt: skip
+        f" (from {MIN_SAVED_SEEDS} seeds on, build/simulation/NODES.results)")  # fmt: skip
     add("--no-shrink", action="store_true", help="leave a failing run as it is")
     add("--trace", action="store_true", help="print the trace of each run")
     add("--stop", action="store_true", help="stop at the first broken promise")
     return parser.parse_args()
 
 
-def say(line: str) -> None:
+def log(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
-def broken_lines(result: Result) -> list[str]:
+def violation_lines(result: Result) -> list[str]:
     lines = [f"VIOLATION by seed {result.options.seed} ({result.profile}):"]
-    lines += [f"  {sentence}" for sentence in result.broken[:10]]
+    lines += [f"  {message}" for message in result.violations[:10]]
     return [*lines, f"repeat it: {result.options.command()}"]
 
 
@@ -75,17 +77,17 @@ def trace_lines(result: Result, count: int) -> list[str]:
     return ["faults:", *faults, "trace:", *(f"  {line}" for line in result.tail[-count:])]
 
 
-def carry_out(options: Options, *, is_shrunk: bool, is_traced: bool) -> Summary:
+def run_seed(options: Options, *, should_shrink: bool, should_trace: bool) -> Summary:
     """Run one simulation. If it finds a violation, optionally shrink it, and add its trace to the report."""
     result = simulate(options, is_last=True)
     summary = summary_of(result)
-    if result.broken:
-        summary.report = broken_lines(result)
-        if is_shrunk:
-            result = Shrinker(simulate, say).shrink(result)
-            summary.report += broken_lines(result)
-        summary.report += trace_lines(result, TAIL)
-    elif is_traced:
+    if result.violations:
+        summary.report = violation_lines(result)
+        if should_shrink:
+            result = Shrinker(simulate, log).shrink(result)
+            summary.report += violation_lines(result)
+        summary.report += trace_lines(result, TRACE_LINES)
+    elif should_trace:
         summary.report = trace_lines(result, len(result.tail))
     return summary
 
@@ -93,14 +95,14 @@ def carry_out(options: Options, *, is_shrunk: bool, is_traced: bool) -> Summary:
 def results_of(options: argparse.Namespace) -> Results:
     """Return the results file of the series. Only results of the same code and options are reused."""
     path = options.results
-    if path is None and options.seeds >= MANY:
+    if path is None and options.seeds >= MIN_SAVED_SEEDS:
         path = ROOT / "build" / "simulation" / f"{options.nodes}.results"
     kind = (version(), options.nodes, f"{options.minutes:g}", options.faults, options.clients,
             options.mutant)  # fmt: skip
     return Results(path, "/".join(str(part).replace(" ", "") for part in kind))
 
 
-def todo_of(options: argparse.Namespace) -> list[Options]:
+def requested_runs(options: argparse.Namespace) -> list[Options]:
     """Return the options of each run. Seconds are rounded, so that ``Options.command`` reproduces a run exactly."""
     seconds = round(options.minutes * 60, 3)
     return [
@@ -110,28 +112,30 @@ def todo_of(options: argparse.Namespace) -> list[Options]:
 
 
 def run(options: argparse.Namespace) -> int:
-    todo = todo_of(options)
+    runs = requested_runs(options)
     series = Series(
-        lambda one: carry_out(one, is_shrunk=not options.no_shrink, is_traced=options.trace),
+        lambda run_options: run_seed(
+            run_options, should_shrink=not options.no_shrink, should_trace=options.trace
+        ),
         results_of(options),
-        say,
+        log,
         jobs=options.jobs,
     )
     gc.freeze()  # spares the forked processes from scanning the objects that are already loaded
-    for number in ENDING:
+    for number in STOP_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignoring SIGHUP under nohup
             signal.signal(number, lambda _number, _frame: series.interrupt())
-    is_whole = series.carry_out(todo, is_stopping_at_first=options.stop)
+    is_complete = series.run_all(runs, stop_at_violation=options.stop)
     total = Total(series.summaries)
     for line in total.lines():
-        say(line)
+        log(line)
     if len(series.summaries) == 1:
-        say(f"{'hash of the run':32} {series.summaries[0].trace_hash}")
-    if not is_whole:
-        say(f"cut off: {len(todo) - total.seeds} seeds were not run")
-    if total.broken:
+        log(f"{'hash of the run':32} {series.summaries[0].trace_hash}")
+    if not is_complete:
+        log(f"cut off: {len(runs) - total.seeds} seeds were not run")
+    if total.violations:
         return 1
-    return 0 if is_whole else 2
+    return 0 if is_complete else 2
 
 
 def main() -> int:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 
-class BrokenError(Exception):
+class ViolationError(Exception):
     """An invariant was violated, so the run can stop."""
 
 
@@ -14,10 +14,10 @@ class Checker:
         self._note = note
         self.violations: list[str] = []
 
-    def report(self, sentence: str) -> None:
-        self.violations.append(sentence)
-        self._note(f"VIOLATION: {sentence}")
+    def report(self, message: str) -> None:
+        self.violations.append(message)
+        self._note(f"VIOLATION: {message}")
 
     @property
-    def is_broken(self) -> bool:
+    def has_violations(self) -> bool:
         return bool(self.violations)

@@ -23,24 +23,24 @@ class ProcessClock:
         self.offset_ns = offset_ns
         self._stalled_ns: int | None = None  # what the wall clock shows while it stands still
         # Cache the last reading, because the clock is usually read several times at the same virtual time.
-        self._seen_at_ns = -1
-        self._seen_ns = 0
-        self._seen_s = 0.0
+        self._cached_at_ns = -1
+        self._cached_ns = 0
+        self._cached_s = 0.0
 
     def monotonic_ns(self) -> int:
-        if self._seen_at_ns != self._world.now_ns:
-            self._look()
-        return self._seen_ns
+        if self._cached_at_ns != self._world.now_ns:
+            self._refresh()
+        return self._cached_ns
 
     def monotonic_s(self) -> float:
-        if self._seen_at_ns != self._world.now_ns:
-            self._look()
-        return self._seen_s
+        if self._cached_at_ns != self._world.now_ns:
+            self._refresh()
+        return self._cached_s
 
-    def _look(self) -> None:
-        now_ns = self._seen_at_ns = self._world.now_ns
-        self._seen_ns = self._base_ns + (now_ns - self._since_ns) * self._rate_ppm // MILLION
-        self._seen_s = self._seen_ns / NS_PER_S
+    def _refresh(self) -> None:
+        now_ns = self._cached_at_ns = self._world.now_ns
+        self._cached_ns = self._base_ns + (now_ns - self._since_ns) * self._rate_ppm // MILLION
+        self._cached_s = self._cached_ns / NS_PER_S
 
     def wall_ns(self) -> int:
         if self._stalled_ns is not None:
@@ -52,7 +52,7 @@ class ProcessClock:
         ahead_ns = round(monotonic_s * NS_PER_S) - self._base_ns
         return self._since_ns - -ahead_ns * MILLION // self._rate_ppm
 
-    def run_at(self, rate_ppm: int) -> None:
+    def set_rate(self, rate_ppm: int) -> None:
         """Change the clock's rate from now on."""
         self._base_ns = self.monotonic_ns()
         # So that the change of rate does not make the clock jump.
@@ -74,5 +74,5 @@ class ProcessClock:
     def heal(self) -> None:
         """End any drift or stall, and set the wall clock to the true time."""
         self._stalled_ns = None
-        self.run_at(MILLION)
+        self.set_rate(MILLION)
         self.offset_ns -= self.error_ns()

@@ -16,28 +16,28 @@ class Coverage:
     """The coverage counters of one run, or the sum of several."""
 
     # How often each pair (fault, node state) occurred.
-    met: Counter[tuple[str, str]] = field(default_factory=Counter)
+    hits: Counter[tuple[str, str]] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
-    lives: int = 0
+    incarnations: int = 0
 
     def note(self, fault: str, states: Iterable[str]) -> None:
         self.faults[fault] += 1
         for state in states:
-            self.met[fault, state] += 1
+            self.hits[fault, state] += 1
 
     def add(self, other: "Coverage") -> None:
-        self.met += other.met
+        self.hits += other.hits
         self.faults += other.faults
         self.counts += other.counts
-        self.lives += other.lives
+        self.incarnations += other.incarnations
 
     def possible(self) -> set[tuple[str, str]]:
         """Return the pairs (fault, node state) that can occur."""
         return {(fault, state) for fault in self.faults for state in STATES} - IMPOSSIBLE
 
     def _cell(self, fault: str, state: str) -> str:
-        return str(self.met[fault, state] or ("-" if (fault, state) in IMPOSSIBLE else "."))
+        return str(self.hits[fault, state] or ("-" if (fault, state) in IMPOSSIBLE else "."))
 
     def table(self) -> str:
         """Render the counts by fault and node state. A dot means "never occurred", and a dash "impossible"."""
@@ -48,8 +48,8 @@ class Coverage:
         widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
         return "\n".join(
             "  ".join(
-                cell.rjust(width) if place else cell.ljust(width)
-                for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+                cell.rjust(width) if column else cell.ljust(width)
+                for column, (cell, width) in enumerate(zip(row, widths, strict=True))
             )
             for row in rows
         )

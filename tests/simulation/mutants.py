@@ -53,7 +53,7 @@ from raftq_cluster.service.access.authorization import AuthorizedWaits
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
-from tests.simulation import scripts, situations
+from tests.simulation import scenarios, scripts
 from tests.simulation.clients import RECORDED_CLIENTS
 from tests.simulation.options import Options
 from tests.simulation.scripts import Script
@@ -67,11 +67,11 @@ def ack_before_sync(patch: Any) -> None:
     patch(ConfigLog, "durable_index", property(lambda self: self.memory.last_index))
 
 
-def votes_before_sync(patch: Any) -> None:
+def vote_before_sync(patch: Any) -> None:
     patch(ConfigLog, "vote_is_durable", property(lambda self: True))
 
 
-def lead_before_the_vote_is_on_disk(patch: Any) -> None:
+def lead_before_vote_is_durable(patch: Any) -> None:
     begin = pysyncobj_overrides._begin_leadership
     patch(
         pysyncobj_overrides.PatchedSyncObj, pysyncobj_overrides.OVERRIDES["on_become_leader"], begin
@@ -99,13 +99,13 @@ def count_acks_of_older_terms(patch: Any) -> None:
         self.leading_term) and self.replication.of(peer) is not None)  # fmt: skip
 
 
-def verify_what_was_not_compared(patch: Any) -> None:
+def skip_log_consistency_check(patch: Any) -> None:
     original = log_matching.check_append
     patch(member, "check_append", lambda log, commit, append: original(
         log, commit, append)._replace(verified=log.last_index, next=0))  # fmt: skip
 
 
-def commit_what_was_not_verified(patch: Any) -> None:
+def commit_unmatched_entries(patch: Any) -> None:
     """Accept the leader's commit index even for entries that are not known to match the leader's log."""
     on_append = Consensus._on_append
 
@@ -140,7 +140,7 @@ def count_a_voter_twice(patch: Any) -> None:
     patch(Elections, "on_vote", on_vote)
 
 
-def read_without_a_round(patch: Any) -> None:
+def read_without_quorum(patch: Any) -> None:
     begin = ReadIndex.begin_round
 
     def at_once(self: Any, commit: int) -> None:
@@ -150,12 +150,12 @@ def read_without_a_round(patch: Any) -> None:
     patch(ReadIndex, "begin_round", at_once)
 
 
-def read_before_it_is_applied(patch: Any) -> None:
+def read_before_apply(patch: Any) -> None:
     release = ReadIndex.release
     patch(ReadIndex, "release", lambda self, applied: release(self, 1 << 62))
 
 
-def find_nothing_without_asking(patch: Any) -> None:
+def answer_empty_claims_locally(patch: Any) -> None:
     patch(Engine, "can_read_locally", property(lambda self: not self._stop_reason))
 
 
@@ -186,7 +186,7 @@ def forget_keys_in_snapshots(patch: Any) -> None:
         patch(module, "restore", forgetful)
 
 
-def pass_over_keys(patch: Any) -> None:
+def ignore_idempotency_keys(patch: Any) -> None:
     patch(idempotency, "run_once", lambda state, run, operation: run(state, operation))
 
 
@@ -194,12 +194,12 @@ def share_keys_between_tokens(patch: Any) -> None:
     patch(idempotency, "record_key", lambda key, _token: key)
 
 
-def members_of_now_in_snapshots(patch: Any) -> None:
-    def of_now(members: Any, *rest: Any) -> bytes:
+def snapshot_uncommitted_configuration(patch: Any) -> None:
+    def with_latest_members(members: Any, *rest: Any) -> bytes:
         engine = asyncio.get_running_loop().node.engine  # type: ignore[attr-defined]
         return encode_snapshot_meta(engine.members if engine is not None else members, *rest)
 
-    patch(compaction, "encode_snapshot_meta", of_now)
+    patch(compaction, "encode_snapshot_meta", with_latest_members)
 
 
 def forget_members_at_restart(patch: Any) -> None:
@@ -223,7 +223,7 @@ def lose_the_end_of_the_log(patch: Any) -> None:
     patch(ConfigLog, "__init__", shorter)
 
 
-def install_what_is_older(patch: Any) -> None:
+def install_stale_snapshot(patch: Any) -> None:
     install = Engine.install
     patch(Engine, "holds", lambda self, index, term: False)
 
@@ -238,7 +238,7 @@ def install_what_is_older(patch: Any) -> None:
     patch(Engine, "install", always)
 
 
-def cut_the_suffix_at_install(patch: Any) -> None:
+def drop_log_suffix_at_install(patch: Any) -> None:
     install = Engine.install
     patch(Engine, "holds", lambda self, index, term: index <= self.core.commit_index)
 
@@ -250,16 +250,16 @@ def cut_the_suffix_at_install(patch: Any) -> None:
     patch(Engine, "install", cutting)
 
 
-def change_members_unguarded(patch: Any) -> None:
+def allow_concurrent_membership_changes(patch: Any) -> None:
     patch(configuration, "check_change", lambda current, proposed, view: None)
     patch(Engine, "config_index", property(lambda self: 0))
 
 
-def log_a_segment_again(patch: Any) -> None:
+def log_duplicate_proposals(patch: Any) -> None:
     patch(ForwardedProposals, "accept_new", lambda self, process, rows: list(rows))
 
 
-def send_again_what_may_be_logged(patch: Any) -> None:
+def resend_proposals_to_new_leader(patch: Any) -> None:
     send = LocalProposals.take_for_sending
 
     def again(self: Any, term: int, max_bytes: int) -> Any:
@@ -269,7 +269,7 @@ def send_again_what_may_be_logged(patch: Any) -> None:
     patch(LocalProposals, "take_for_sending", again)
 
 
-def call_unknown_not_done(patch: Any) -> None:
+def report_unknown_as_failed(patch: Any) -> None:
     patch(forwarding, "UNKNOWN", "unavailable")
 
 
@@ -297,7 +297,7 @@ def free_value_files_written_during_a_snapshot(patch: Any) -> None:
     patch(ValueInventory, "end_snapshot", with_all_files)
 
 
-def count_what_is_dropped_twice(patch: Any) -> None:
+def miscount_durable_index_after_compaction(patch: Any) -> None:
     drop_before = WriteAheadLog.compact_before
 
     def drop(self: Any, index: int) -> None:
@@ -308,19 +308,19 @@ def count_what_is_dropped_twice(patch: Any) -> None:
     patch(WriteAheadLog, "compact_before", drop)
 
 
-def let_followers_go_at_once(patch: Any) -> None:
+def ignore_task_dependencies(patch: Any) -> None:
     patch(job_links, "_live_ids", lambda state, ids, later: [])
 
 
-def forget_followers(patch: Any) -> None:
+def never_unblock_dependents(patch: Any) -> None:
     patch(JobLinks, "end", lambda self, id_: None)
 
 
-def pass_over_limits_of_queues(patch: Any) -> None:
+def ignore_concurrency_limits(patch: Any) -> None:
     patch(Queue, "free_slots", lambda self: sys.maxsize)
 
 
-def let_tasks_end_workers_again_and_again(patch: Any) -> None:
+def never_dead_letter_poison_tasks(patch: Any) -> None:
     patch(dead_lettering, "dead_letter_expired", lambda state: None)
 
 
@@ -328,7 +328,7 @@ def refuse_all_work_when_full(patch: Any) -> None:
     patch(service, "starts_work", lambda operation: True)
 
 
-def admit_by_the_own_disk(patch: Any) -> None:
+def ignore_disk_space_of_peers(patch: Any) -> None:
     patch(DiskSpace, "on_report", lambda self, peer, report: None)
 
 
@@ -352,11 +352,11 @@ def send_the_log_to_a_full_follower(patch: Any) -> None:
     patch(Compactor, "serve_full_follower", lambda self, next_index: None)
 
 
-def leave_what_is_due(patch: Any) -> None:
+def postpone_due_tasks(patch: Any) -> None:
     patch(RaftNode, "_continue_due_work", lambda self: None)
 
 
-def take_few_descriptors_for_a_failed_disk(patch: Any) -> None:
+def treat_emfile_as_disk_failure(patch: Any) -> None:
     patch(errors, "_NO_SPACE", frozenset({errno.ENOSPC, errno.EDQUOT}))
 
 
@@ -368,7 +368,7 @@ def leave_waiting_claims_to_the_leader(patch: Any) -> None:
     patch(Waiters, "on_ready", lambda self, ready: None)
 
 
-def keep_tasks_for_clients_that_are_gone(patch: Any) -> None:
+def keep_orphaned_leases(patch: Any) -> None:
     patch(Waiters, "give_back", lambda self, claim, outcome: None)
 
 
@@ -376,7 +376,7 @@ def release_tasks_that_were_claimed_again(patch: Any) -> None:
     patch(IdempotencyTable, "mark_replayed", lambda self, key: None)
 
 
-def tell_a_new_leader_of_no_waiting_claims(patch: Any) -> None:
+def hide_waiters_from_new_leader(patch: Any) -> None:
     follow = ClaimSharing.update_leadership
 
     def silently(self: Any) -> None:
@@ -395,15 +395,15 @@ def wake_all_waiting_claims(patch: Any) -> None:
     patch(Waiters, "_choose", lambda self, name, count, woken: choose(self, name, 10_000, woken))
 
 
-def let_ended_tokens_wait(patch: Any) -> None:
+def serve_revoked_tokens(patch: Any) -> None:
     patch(AuthorizedWaits, "recheck", lambda self, verdict: None)
 
 
-def let_one_token_take_all_places(patch: Any) -> None:
+def ignore_waiter_quota_per_token(patch: Any) -> None:
     patch(Quota, "limit_for", lambda self, tenant: self.total - self.used + self._by_tenant.get(tenant, 0))  # fmt: skip
 
 
-def end_leases_in_an_outage(patch: Any) -> None:
+def expire_leases_during_outage(patch: Any) -> None:
     patch(LeaseGrace, "interrupt", lambda self: None)
 
 
@@ -423,130 +423,133 @@ def serve_a_part_of_an_import(patch: Any) -> None:
     )
 
 
-def allow_rules_that_a_member_does_not_know(patch: Any) -> None:
+def finalize_upgrade_with_old_members(patch: Any) -> None:
     patch(FormatUpgrade, "checked_target", lambda self: LATER)
 
 
 class Mutant(NamedTuple):
     """A bug. ``caught_by`` is the random run that catches it, or a script if random runs rarely do."""
 
-    what: str
+    description: str
     apply: Callable[[Any], None]
-    caught: Options | Script
+    caught_by: Options | Script
 
 
-def _by(seed: int, nodes: int = 3, seconds: float = 2.0) -> Options:
+def _seed(seed: int, nodes: int = 3, seconds: float = 2.0) -> Options:
     # Omit the clients that send generated requests. Each new request field changes what they send, after which the seed
     # might no longer catch its mutant.
     return Options(seed, nodes, seconds, clients=RECORDED_CLIENTS)
 
 
 _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = (
-    ("what is written counts as on disk", ack_before_sync, _by(32)),
-    ("votes leave before they are on disk", votes_before_sync, scripts.a_vote_waits_for_the_disk),
-    ("a leadership begins before its vote is on disk", lead_before_the_vote_is_on_disk,
-     scripts.a_leader_alone_waits_for_its_vote),
-    ("a vote is forgotten at a restart", forget_the_vote, scripts.a_vote_is_given_once_in_a_term),
-    ("a voter counts as often as its vote comes", count_a_voter_twice, scripts.a_voter_counts_once),
+    ("what is written counts as on disk", ack_before_sync, _seed(32)),
+    ("votes leave before they are on disk", vote_before_sync, scripts.vote_waits_for_sync),
+    ("a leadership begins before its vote is on disk", lead_before_vote_is_durable,
+     scripts.single_voter_leads_only_after_sync),
+    ("a vote is forgotten at a restart", forget_the_vote, scripts.node_votes_once_per_term),
+    ("a voter counts as often as its vote comes", count_a_voter_twice, scripts.duplicate_votes_count_once),
     ("acknowledgements of older terms count", count_acks_of_older_terms,
-     scripts.an_old_answer_counts_for_nothing),
-    ("an append truncates what does not conflict", truncate_without_conflict, _by(30)),
-    ("a log counts as verified that was not compared", verify_what_was_not_compared, _by(30)),
-    ("a commit index counts for what was not verified", commit_what_was_not_verified,
-     scripts.what_was_not_compared_is_not_committed),
-    ("an entry is applied twice on one node", apply_twice, _by(32)),
-    ("a leader answers reads without asking whether it leads", read_without_a_round,
-     scripts.a_leader_that_is_cut_off_answers_no_read),
-    ("reads do not wait for what is committed", read_before_it_is_applied,
-     scripts.a_read_waits_until_it_is_applied),
-    ("a claim finds nothing by what one node knows", find_nothing_without_asking, _by(32)),
-    ("each node ends leases by its own clock", expire_by_the_local_clock, _by(32)),
-    ("leases end too early on all nodes", expire_early, _by(31)),
-    ("a snapshot does not hold the keys", forget_keys_in_snapshots, _by(13, seconds=3.0)),
-    ("keys are passed over", pass_over_keys, _by(32)),
+     scripts.stale_acks_are_ignored),
+    ("an append truncates what does not conflict", truncate_without_conflict, _seed(30)),
+    ("a log counts as verified that was not compared", skip_log_consistency_check, _seed(30)),
+    ("a commit index counts for what was not verified", commit_unmatched_entries,
+     scripts.unmatched_entries_are_not_committed),
+    ("an entry is applied twice on one node", apply_twice, _seed(32)),
+    ("a leader answers reads without asking whether it leads", read_without_quorum,
+     scripts.isolated_leader_serves_no_read),
+    ("reads do not wait for what is committed", read_before_apply,
+     scripts.follower_read_waits_for_apply),
+    ("a claim finds nothing by what one node knows", answer_empty_claims_locally, _seed(32)),
+    ("each node ends leases by its own clock", expire_by_the_local_clock, _seed(32)),
+    ("leases end too early on all nodes", expire_early, _seed(31)),
+    ("a snapshot does not hold the keys", forget_keys_in_snapshots, _seed(13, seconds=3.0)),
+    ("keys are passed over", ignore_idempotency_keys, _seed(32)),
     ("a token's key is taken by another token's request", share_keys_between_tokens,
-     situations.two_tokens_use_the_same_key),
-    ("a snapshot holds the members of now", members_of_now_in_snapshots,
-     scripts.a_snapshot_has_the_members_of_its_entry),
+     scenarios.two_tokens_use_the_same_key),
+    ("a snapshot holds the members of now", snapshot_uncommitted_configuration,
+     scripts.snapshot_omits_uncommitted_configuration),
     ("a member list in the log is passed over at a restart", forget_members_at_restart,
-     scripts.members_are_those_of_the_log),
-    ("the last entries of the log are lost at a restart", lose_the_end_of_the_log, _by(32)),
-    ("a snapshot is installed though it is older", install_what_is_older,
-     scripts.an_older_snapshot_changes_nothing),
-    ("an install drops what lies behind the snapshot", cut_the_suffix_at_install,
-     scripts.an_install_keeps_what_is_behind_it),
-    ("members change whatever is under way", change_members_unguarded,
+     scripts.restart_uses_latest_configuration),
+    ("the last entries of the log are lost at a restart", lose_the_end_of_the_log, _seed(32)),
+    ("a snapshot is installed though it is older", install_stale_snapshot,
+     scripts.stale_snapshot_is_ignored),
+    ("an install drops what lies behind the snapshot", drop_log_suffix_at_install,
+     scripts.snapshot_install_keeps_log_suffix),
+    ("members change whatever is under way", allow_concurrent_membership_changes,
      scripts.members_change_one_at_a_time),
-    ("a forwarded segment is logged as often as it comes", log_a_segment_again,
-     scripts.what_came_twice_is_done_once),
+    ("a forwarded segment is logged as often as it comes", log_duplicate_proposals,
+     scripts.duplicate_proposal_applies_once),
     ("a segment is sent to the next leader while the first may log it",
-     send_again_what_may_be_logged,
-     scripts.what_the_next_leader_has_is_done_once),
-    ("what is unknown is told as not done", call_unknown_not_done,
-     scripts.what_may_be_done_is_unknown),
+     resend_proposals_to_new_leader,
+     scripts.proposal_applies_once_across_failover),
+    ("what is unknown is told as not done", report_unknown_as_failed,
+     scripts.unacknowledged_write_has_unknown_outcome),
     ("a snapshot is published before it is on disk", publish_a_snapshot_unsynced,
-     _by(13, seconds=3.0)),
+     _seed(13, seconds=3.0)),
     ("a snapshot frees the value files written meanwhile", free_value_files_written_during_a_snapshot,
-     _by(1, seconds=3.0)),
-    ("log that a snapshot made superfluous counts as on disk twice", count_what_is_dropped_twice,
-     scripts.what_is_dropped_counts_once),
-    ("a task does not wait for those before it", let_followers_go_at_once,
-     situations.tasks_wait_for_others),
-    ("the end of a task is not told to those that wait", forget_followers,
-     situations.tasks_wait_for_others),
-    ("more tasks of a queue are held than its limit allows", pass_over_limits_of_queues,
-     situations.a_queue_has_a_limit),
+     _seed(1, seconds=3.0)),
+    ("log that a snapshot made superfluous counts as on disk twice", miscount_durable_index_after_compaction,
+     scripts.compaction_during_sync_keeps_durable_index),
+    ("a task does not wait for those before it", ignore_task_dependencies,
+     scenarios.tasks_wait_for_others),
+    ("the end of a task is not told to those that wait", never_unblock_dependents,
+     scenarios.tasks_wait_for_others),
+    ("more tasks of a queue are held than its limit allows", ignore_concurrency_limits,
+     scenarios.a_queue_has_a_limit),
     ("a task is claimed again whose leases have expired too often",
-     let_tasks_end_workers_again_and_again, situations.a_task_ends_its_worker),
+     never_dead_letter_poison_tasks, scenarios.a_task_crashes_its_worker),
     ("a full store refuses what would empty it", refuse_all_work_when_full,
-     situations.the_store_is_full),
-    ("a node accepts the tasks that fit on its own disk", admit_by_the_own_disk,
-     situations.the_followers_have_smaller_disks),
+     scenarios.the_store_is_full),
+    ("a node accepts the tasks that fit on its own disk", ignore_disk_space_of_peers,
+     scenarios.the_followers_have_smaller_disks),
     ("tasks in flight take no disk space", admit_without_counting_proposals,
-     situations.many_producers_fill_all_disks),
+     scenarios.many_producers_fill_all_disks),
     ("error texts may take the whole reserve of the disk", let_errors_fill_the_disk,
-     situations.all_tasks_of_a_full_disk_fail),
+     scenarios.all_tasks_of_a_full_disk_fail),
     ("a follower keeps no space for a snapshot", follow_until_the_disk_is_full,
-     situations.small_values_fill_one_follower),
+     scenarios.small_values_fill_one_follower),
     ("a follower needs space for two copies of the values", keep_outdated_value_files,
-     situations.large_values_fill_one_follower),
+     scenarios.large_values_fill_one_follower),
     ("a full follower must replay the backlog", send_the_log_to_a_full_follower,
-     situations.the_leader_keeps_the_log_of_a_full_follower),
-    ("what does not arrive with one entry waits for the next request", leave_what_is_due,
-     situations.many_tasks_are_due_together),
-    ("a lack of descriptors counts as a failed disk", take_few_descriptors_for_a_failed_disk,
-     situations.no_file_can_be_opened),
+     scenarios.the_leader_keeps_the_log_of_a_full_follower),
+    ("what does not arrive with one entry waits for the next request", postpone_due_tasks,
+     scenarios.many_tasks_are_due_together),
+    ("a lack of descriptors counts as a failed disk", treat_emfile_as_disk_failure,
+     scenarios.no_file_can_be_opened),
     ("a node begins with the time of its wall clock", begin_with_the_wall_clock,
-     situations.a_clock_is_wrong_at_start),
+     scenarios.a_clock_is_wrong_at_start),
     ("waiting claims hear of no task that becomes ready later", leave_waiting_claims_to_the_leader,
-     situations.workers_wait_and_leave),
-    ("a task stays claimed for a client that no longer waits", keep_tasks_for_clients_that_are_gone,
-     situations.workers_wait_and_leave),
+     scenarios.workers_disconnect_during_handoff),
+    ("a task stays claimed for a client that no longer waits", keep_orphaned_leases,
+     scenarios.workers_disconnect_during_handoff),
     ("a task is taken from a client that has asked two nodes for it",
-     release_tasks_that_were_claimed_again, situations.workers_ask_again_while_their_task_comes),
-    ("a new leader does not hear which claims wait", tell_a_new_leader_of_no_waiting_claims,
-     situations.many_workers_wait),
+     release_tasks_that_were_claimed_again, scenarios.workers_retry_during_handoff),
+    ("a new leader does not hear which claims wait", hide_waiters_from_new_leader,
+     scenarios.many_workers_wait),
     ("the claim that has waited least is served first", serve_the_last_waiting_claim_first,
-     situations.many_workers_wait),
-    ("one task wakes all waiting claims", wake_all_waiting_claims, situations.many_workers_wait),
-    ("a token that has ended gets a task", let_ended_tokens_wait,
-     situations.a_greedy_token_waits_and_ends),
-    ("one token takes all places for waiting claims", let_one_token_take_all_places,
-     situations.a_greedy_token_waits_and_ends),
-    ("leases end while nobody can renew them", end_leases_in_an_outage,
-     situations.the_cluster_is_away_for_longer_than_a_lease),
+     scenarios.many_workers_wait),
+    ("one task wakes all waiting claims", wake_all_waiting_claims, scenarios.many_workers_wait),
+    ("a token that has ended gets a task", serve_revoked_tokens,
+     scenarios.a_greedy_token_is_revoked),
+    ("one token takes all places for waiting claims", ignore_waiter_quota_per_token,
+     scenarios.a_greedy_token_is_revoked),
+    ("leases end while nobody can renew them", expire_leases_during_outage,
+     scenarios.an_outage_outlasts_a_lease),
     ("leases end while the only node is frozen", ignore_freezes,
-     situations.the_only_node_is_frozen_for_longer_than_a_lease),
-    ("leases end while all nodes are frozen", end_leases_in_an_outage,
-     situations.the_cluster_is_frozen_for_longer_than_a_lease),
+     scenarios.a_single_node_pause_outlasts_a_lease),
+    ("leases end while all nodes are frozen", expire_leases_during_outage,
+     scenarios.a_cluster_pause_outlasts_a_lease),
     ("a leader whose disk hangs keeps its office", lead_with_a_hanging_disk,
-     situations.the_disk_of_the_leader_hangs),
+     scenarios.the_disk_of_the_leader_hangs),
     ("workers get tasks of an unfinished import", serve_a_part_of_an_import,
-     situations.a_backup_is_imported_while_a_worker_asks),
+     scenarios.a_worker_claims_during_an_import),
     ("new rules are allowed while a node runs an earlier version",
-     allow_rules_that_a_member_does_not_know, situations.an_operator_allows_new_rules_too_early),
+     finalize_upgrade_with_old_members, scenarios.an_upgrade_is_finalized_too_early),
 )  # fmt: skip
-MUTANTS: Final = {mutant.__name__: Mutant(what, mutant, caught) for what, mutant, caught in _ROWS}
+MUTANTS: Final = {
+    mutant.__name__: Mutant(description, mutant, caught_by)
+    for description, mutant, caught_by in _ROWS
+}
 
 
 @contextmanager

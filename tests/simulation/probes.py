@@ -20,8 +20,8 @@ from raftq_cluster.backends.values.references import is_value_of
 from raftq_cluster.core.snapshots import digest
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.transitions import log_time
-from tests.simulation.packing import Packing
-from tests.simulation.raft_rules import Raft
+from tests.simulation.digest_cache import DigestCache
+from tests.simulation.raft_invariants import RaftInvariants
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -44,7 +44,7 @@ BATCHES: Final = (
 )
 
 
-class Written:
+class LogModel:
     """A model of the log on one machine's disk, across restarts: which entries are written, and which are synced."""
 
     def __init__(self) -> None:
@@ -53,41 +53,41 @@ class Written:
         self.durable = 0
         self.served = 0  # the latest applied index at which the node could serve stale reads
         self.terms: dict[int, int] = {}
-        self._marks: list[int] = []  # the last index that each pending sync covers
+        self._pending_syncs: list[int] = []  # the last index that each pending sync covers
 
     def append(self, index: int, term: int) -> None:
         self.terms[index] = term
         self.last = index
 
     def truncate_from(self, index: int) -> None:
-        for gone in range(index, self.last + 1):
-            self.terms.pop(gone, None)
+        for lost_index in range(index, self.last + 1):
+            self.terms.pop(lost_index, None)
         self.last = index - 1
         self.durable = min(self.durable, self.last)
-        self._marks = [min(mark, self.last) for mark in self._marks]
+        self._pending_syncs = [min(mark, self.last) for mark in self._pending_syncs]
 
     def reset(self, index: int) -> None:
         """Replace the log with a durable snapshot that covers all entries up to ``index``."""
         self.terms.clear()
         self.base = self.last = self.durable = index
-        self._marks = [index for _ in self._marks]
+        self._pending_syncs = [index for _ in self._pending_syncs]
 
     def begin_sync(self) -> None:
-        self._marks.append(self.last)
+        self._pending_syncs.append(self.last)
 
     def end_sync(self, error: Exception | None) -> None:
-        mark = self._marks.pop(0)
+        mark = self._pending_syncs.pop(0)
         if error is None:
             self.durable = max(self.durable, mark)
 
-    def read_back(self, log: Any) -> None:
+    def reset_to_recovered(self, log: Any) -> None:
         """Reset the model to the log that a starting process has recovered and synced."""
-        self._marks.clear()
+        self._pending_syncs.clear()
         self.base = log.base_index
         self.last = self.durable = log.last_index
         self.terms = {i: log.term_at(i) for i in range(self.base + 1, self.last + 1)}
 
-    def lacks(self, log: Any) -> int:
+    def first_lost_index(self, log: Any) -> int:
         """Return the index of the first synced entry that the recovered ``log`` lacks, or 0 if it has them all."""
         for index in range(max(self.base, log.base_index) + 1, self.durable + 1):
             if index > log.last_index or log.term_at(index) != self.terms.get(index):
@@ -101,7 +101,9 @@ class Written:
 class Probe:
     """Observes one process of a node, from its start to its end."""
 
-    def __init__(self, node: "SimNode", running: RaftNode, raft: Raft, written: Written) -> None:
+    def __init__(
+        self, node: "SimNode", running: RaftNode, raft: RaftInvariants, written: LogModel
+    ) -> None:
         self.node = node
         self.running = running
         self.engine = engine = running.engine
@@ -109,16 +111,16 @@ class Probe:
         self.wal = running._files.store.wal
         self.written = written
         self._raft = raft
-        self._life = node.process.name
+        self._incarnation = node.process.name
         self._role = ""
         self._term = 0
         self._commit = self.core.commit_index
-        if gone := written.lacks(self.wal.memory):
+        if lost_index := written.first_lost_index(self.wal.memory):
             if node.is_damaged:
-                node.on_lack(running)
+                node.on_lost_entries(running)
             else:
-                raft.forgets(self._life, gone, self.wal.memory.last_index)
-        written.read_back(self.wal.memory)
+                raft.report_lost_entry(self._incarnation, lost_index, self.wal.memory.last_index)
+        written.reset_to_recovered(self.wal.memory)
         self._watch_log(engine._disk)
         self._watch_replica(running.applier)
         self._watch_values(running._files.store.values)
@@ -132,16 +134,16 @@ class Probe:
             before = wal.memory.last_term
             index = append(term, command)
             written.append(index, term)
-            raft.written(self._life, index, term, before, crc32(command))
+            raft.on_append(self._incarnation, index, term, before, crc32(command))
             return int(index)
 
         def watched_truncate(index: int) -> None:
-            raft.truncates(self._life, index, wal.memory, self.core.commit_index)
+            raft.on_truncate(self._incarnation, index, wal.memory, self.core.commit_index)
             truncate_from(index)
             written.truncate_from(index)
 
         def watched_reset(index: int, term: int) -> None:
-            raft.resets(self._life, index, term, wal.memory)
+            raft.on_reset(self._incarnation, index, term, wal.memory)
             reset_to(index, term)
             written.reset(index)
 
@@ -153,20 +155,20 @@ class Probe:
         apply, raft = replica.apply, self._raft
 
         def watched_apply(index: int, command: bytes) -> None:
-            raft.applies(self._life, replica.index, index, crc32(command))
+            raft.before_apply(self._incarnation, replica.index, index, crc32(command))
             apply(index, command)
-            raft.applied(self._life, index, replica.machine, self.digest)
+            raft.after_apply(self._incarnation, index, replica.machine, self.digest)
 
         replace = replica.replace
 
         def watched_replace(machine: Any, index: int, members: Any, *rest: Any) -> None:
             self.node.cluster.coverage.counts["snapshots installed"] += 1
             if index <= self.core.commit_index:
-                raft.goes_back(self._life, self.core.commit_index, index)
-            raft.restored(self._life, index, members)
+                raft.report_stale_snapshot(self._incarnation, self.core.commit_index, index)
+            raft.on_restore(self._incarnation, index, members)
             replace(machine, index, members, *rest)
 
-        raft.restored(self._life, replica.index, replica.members)
+        raft.on_restore(self._incarnation, replica.index, replica.members)
         replica.apply, replica.replace = watched_apply, watched_replace
 
     def _watch_snapshots(self, compactor: Any) -> None:
@@ -205,7 +207,7 @@ class Probe:
 
         def watched_clear(numbers: list[int]) -> None:
             # The node deliberately lacks values until it installs the leader's snapshot.
-            self.node.has_rot = True
+            self.node.has_corrupt_values = True
             clear(numbers)
 
         clear, files.read, files.clear = files.clear, watched_read, watched_clear
@@ -218,8 +220,8 @@ class Probe:
 
     def _note_unreadable(self, what: str) -> None:
         node = self.node
-        if not (node.has_rot or node.has_failing_disk):
-            node.cluster.checker.report(f"{self._life} has lost a value: {what}")
+        if not (node.has_corrupt_values or node.has_failing_disk):
+            node.cluster.checker.report(f"{self._incarnation} has lost a value: {what}")
 
     def digest(self) -> str:
         """Return the state's digest, or "" if a value is damaged."""
@@ -229,7 +231,7 @@ class Probe:
             pass
         wanted = references.in_records(steps.unloaded)
         if machine.stored_bytes != sum(len(stored) for _, stored in wanted):
-            self.node.cluster.checker.report(f"{self._life} miscounts the bytes on disk")
+            self.node.cluster.checker.report(f"{self._incarnation} miscounts the bytes on disk")
         if (loaded := self.loaded(steps.unloaded)) is not None:
             steps.add_loaded(loaded)
         return steps.result
@@ -255,20 +257,20 @@ class Probe:
             return segment[paged.offset + RECORD_HEADER_BYTES :][: paged.size]
         return self.wal.memory.entry(index)[1]
 
-    def look(self) -> None:
+    def observe(self) -> None:
         """Check the changes of role, term and commit index after an event loop iteration."""
         core, raft = self.core, self._raft
         role, term = core.role, core.term
         if (role, term) != (self._role, self._term):
-            raft.in_term(self._life, self._term, term)
+            raft.on_term(self._incarnation, self._term, term)
             if role == "leader":
-                raft.leads(self.node.name, self._life, term, self.wal.memory)
-                self.node.cluster.note_clocks()
+                raft.on_leader(self.node.name, self._incarnation, term, self.wal.memory)
+                self.node.cluster.record_clock_skew()
             self.node.cluster.world.note(f"{self.node.name} is {role} of term {term}")
             self._role, self._term = role, term
         commit = core.commit_index
         if commit != self._commit:
-            raft.commits(self, self._commit, commit)
+            raft.on_commit(self, self._commit, commit)
             self._commit = commit
         if self.engine.is_restored:
             self._check_served(self.running.applier.index)
@@ -277,20 +279,20 @@ class Probe:
         served, self.written.served = self.written.served, index
         if index < served and not self.node.is_damaged:
             self.node.cluster.checker.report(
-                f"{self._life} answers from entry {index}, and has answered from entry {served}"
+                f"{self._incarnation} answers from entry {index}, and has answered from entry {served}"
             )
 
 
 class Probes:
     """The probes of all running processes."""
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: RaftInvariants) -> None:
         self._raft = raft
         self._probes: dict[str, Probe] = {}
-        self.written: dict[str, Written] = {}
+        self.written: dict[str, LogModel] = {}
 
     def attach(self, node: "SimNode", running: RaftNode) -> None:
-        written = self.written.setdefault(node.name, Written())
+        written = self.written.setdefault(node.name, LogModel())
         probe = Probe(node, running, self._raft, written)
         self._probes[node.name] = probe
         node.probe = probe
@@ -303,7 +305,7 @@ class Probes:
 
     def watch_sync(self, node: "SimNode") -> Callable[[Exception | None], None]:
         """Record that a sync of the node's log begins, and return the callback for its completion."""
-        written = self.written.setdefault(node.name, Written())
+        written = self.written.setdefault(node.name, LogModel())
         written.begin_sync()
         return written.end_sync
 
@@ -321,7 +323,7 @@ def probing() -> Iterator[None]:
     with ExitStack() as stack:
         patch = mock.patch.object
         stack.enter_context(patch(RaftNode, "_start", watched))
-        stack.enter_context(patch(digest, "canonical_bytes", Packing().pack))
+        stack.enter_context(patch(digest, "canonical_bytes", DigestCache().pack))
         for module, name, size in BATCHES:
             stack.enter_context(patch(module, name, size))
         yield

@@ -18,7 +18,9 @@ from tests.simulation.world import World
 from tests.support.virtual.disk import PowerCut
 
 TURN_NS: Final = 30_000  # the virtual time between two iterations of a busy event loop
-GENERATIONS: Final = 3  # one iteration runs chains of ``call_soon`` callbacks up to this depth
+MAX_CALLBACK_DEPTH: Final = (
+    3  # one iteration runs chains of ``call_soon`` callbacks up to this depth
+)
 
 
 class Handle:
@@ -61,7 +63,7 @@ class ProcessLoop(Loop):
     _all: Final["WeakSet[ProcessLoop]"] = WeakSet()
 
     def __init__(
-        self, world: World, clock: ProcessClock, name: str, complain: Callable[[str], None]
+        self, world: World, clock: ProcessClock, name: str, report_error: Callable[[str], None]
     ) -> None:
         self.name = name
         self.world = world
@@ -70,11 +72,11 @@ class ProcessLoop(Loop):
         self.node: Any = None  # the process's ``SimNode``; None for the clients and the operator
         self.is_paused = False
         self.after_turn: Callable[[], None] = lambda: None
-        self._complain = complain
+        self._report_error = report_error
         self._ready: deque[Handle] = deque()
         self._inbox: list[Callable[[], None]] = []  # the events that arrived during a pause
         self._is_running = False
-        self._is_due = False  # the next iteration is already scheduled
+        self._is_scheduled = False  # the next iteration is already scheduled
         ProcessLoop._all.add(self)
 
     # --- for the simulation -------------------------------------------------------------------
@@ -118,7 +120,7 @@ class ProcessLoop(Loop):
         self.deliver(begin)
 
     def _turn(self) -> None:
-        self._is_due = False
+        self._is_scheduled = False
         if self.is_alive and not self.is_paused:
             self._run()
 
@@ -133,7 +135,7 @@ class ProcessLoop(Loop):
         try:
             if first is not None:
                 self._call(first)
-            for _ in range(GENERATIONS):
+            for _ in range(MAX_CALLBACK_DEPTH):
                 if not ready or not self.is_alive:
                     break
                 self._run_ready(ready)
@@ -145,11 +147,11 @@ class ProcessLoop(Loop):
                 self._schedule()
 
     def _run_ready(self, ready: deque[Handle]) -> None:
-        call, next_of = self._call, ready.popleft
+        call, pop = self._call, ready.popleft
         for _ in range(len(ready)):
             if not ready:
                 return
-            handle = next_of()
+            handle = pop()
             callback = handle.callback
             if callback is not None:
                 call(callback, *handle.args)
@@ -159,13 +161,13 @@ class ProcessLoop(Loop):
             callback(*args)
         except PowerCut:
             if self.is_alive:
-                self._complain("a power cut came without one")
+                self._report_error("a power cut came without one")
         except Exception as error:  # noqa: BLE001 - the loop of a real node logs it, and goes on
-            self._complain(f"an exception was caught by nobody: {error!r}")
+            self._report_error(f"an exception was caught by nobody: {error!r}")
 
     def _schedule(self) -> None:
-        if not (self._is_due or self._is_running or self.is_paused):
-            self._is_due = True
+        if not (self._is_scheduled or self._is_running or self.is_paused):
+            self._is_scheduled = True
             world = self.world
             world.at(world.now_ns + TURN_NS, self._turn)
 
@@ -199,13 +201,13 @@ class ProcessLoop(Loop):
         return asyncio.Future(loop=self)  # type: ignore[arg-type]
 
     @staticmethod
-    def leave_all() -> None:
+    def unset_running_loop() -> None:
         """Unregister whichever simulated loop is asyncio's running loop."""
         ProcessLoop._entered = None
         events._set_running_loop(None)
 
     @staticmethod
-    def end_all() -> list["asyncio.Task[Any]"]:
+    def kill_all() -> list["asyncio.Task[Any]"]:
         """Mark all processes as dead, and return their unfinished tasks."""
         loops = list(ProcessLoop._all)
         for loop in loops:
@@ -228,4 +230,4 @@ class ProcessLoop(Loop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
         if self.is_alive and not isinstance(error, PowerCut):
-            self._complain(f"{context.get('message')}: {error!r}")
+            self._report_error(f"{context.get('message')}: {error!r}")

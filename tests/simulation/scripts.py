@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.messages import (
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified
 from tests.simulation.options import Options
-from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, undisturbed
+from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, simulation_environment
 from tests.support.virtual.engine_group import EngineGroup
 from tests.support.virtual.held_disk import LogEmptiedError
 from tests.support.virtual.raft_operations import put, take
@@ -33,21 +33,21 @@ Script = Callable[[], Coroutine[Any, Any, str] | str]
 _LEARNER = Member("n4", "n4:1", voter=False, data_dir_id="b")
 
 
-def play(script: Script) -> str:
+def run_script(script: Script) -> str:
     """Run a synchronous or asynchronous script, and return its violation or ""."""
-    told = script()
-    return told if isinstance(told, str) else asyncio.run(told)
+    result = script()
+    return result if isinstance(result, str) else asyncio.run(result)
 
 
 def _votes_to(group: EngineGroup, source: str, target: str) -> int:
     return sum(isinstance(message, VoteReply) for message in group.waiting(source, target))
 
 
-def _list_of(members: tuple[Member, ...]) -> bytes:
+def _config_entry(members: tuple[Member, ...]) -> bytes:
     return bytes((CONFIG,)) + encode_members(members)
 
 
-async def a_vote_waits_for_the_disk() -> str:
+async def vote_waits_for_sync() -> str:
     """A node with a slow disk must not send its vote before the vote is durable."""
     group = EngineGroup(3)
     group.hold("n3", "n1")
@@ -59,7 +59,7 @@ async def a_vote_waits_for_the_disk() -> str:
     return "a vote has left before it was on disk" if votes else ""
 
 
-async def a_vote_is_given_once_in_a_term() -> str:
+async def node_votes_once_per_term() -> str:
     """A node that votes and then crashes must not vote for another candidate in the same term."""
     group = EngineGroup(3)
     group.inject("n1", "n3", VoteRequest(5, 0, 0, False))
@@ -73,7 +73,7 @@ async def a_vote_is_given_once_in_a_term() -> str:
     return "a node has voted for two candidates of one term" if votes else ""
 
 
-async def a_leader_alone_waits_for_its_vote() -> str:
+async def single_voter_leads_only_after_sync() -> str:
     """The only voter of a cluster must not become leader before its own vote is durable."""
     group = EngineGroup(1)
     node = group["n1"]
@@ -84,7 +84,7 @@ async def a_leader_alone_waits_for_its_vote() -> str:
     return "a node leads before its vote is on disk" if is_leading else ""
 
 
-async def a_voter_counts_once() -> str:
+async def duplicate_votes_count_once() -> str:
     """A candidate that receives the same vote five times must count it once."""
     group = EngineGroup(5)
     await group.elect("n1")
@@ -105,25 +105,25 @@ async def a_voter_counts_once() -> str:
     return "a node leads with two votes of five" if is_leading else ""
 
 
-async def an_old_answer_counts_for_nothing() -> str:
+async def stale_acks_are_ignored() -> str:
     """A leader must not commit an entry because of acknowledgements from an earlier term."""
     group = EngineGroup(5)
     await group.elect("n1")
     others = ("n2", "n3", "n4", "n5")
     for other in others:
         group.hold("n1", other)
-    told = group.submit("n1", put("a"))
+    result = group.submit("n1", put("a"))
     await group.settle()
     term, last = group["n1"].engine.core.term, group["n1"].disk.memory.last_index
     for other in others:
         group.inject(other, "n1", AppendAck(term - 1, 1, 0, last))
     await group.settle()
-    is_told = bool(told.calls)
+    is_acknowledged = bool(result.calls)
     group.stop()
-    return "an entry that one disk of five has was acknowledged" if is_told else ""
+    return "an entry that one disk of five has was acknowledged" if is_acknowledged else ""
 
 
-async def what_was_not_compared_is_not_committed() -> str:
+async def unmatched_entries_are_not_committed() -> str:
     """A deposed leader learns the new leader's commit index. It must not commit its own divergent entry."""
     group = EngineGroup(3)
     await group.elect("n1")
@@ -143,9 +143,9 @@ async def members_change_one_at_a_time() -> str:
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
     group.isolate("n1")
-    engine.append_config(_list_of(group.members[:2]))
+    engine.append_config(_config_entry(group.members[:2]))
     try:
-        engine.append_config(_list_of(group.members[:1]))
+        engine.append_config(_config_entry(group.members[:1]))
     except ConfigChangeRefusedError:
         return ""
     finally:
@@ -153,19 +153,19 @@ async def members_change_one_at_a_time() -> str:
     return "members were changed while another change was not committed"
 
 
-async def members_are_those_of_the_log() -> str:
+async def restart_uses_latest_configuration() -> str:
     """A restarted node must use the latest configuration in its log, even before applying it."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
-    engine.append_config(_list_of((*group.members, _LEARNER)))
+    engine.append_config(_config_entry((*group.members, _LEARNER)))
     await group.settle()
-    again = group.add("n1", await group.kill("n1"))
-    names = [member.id for member in again.engine.members]
+    restarted = group.add("n1", await group.kill("n1"))
+    names = [member.id for member in restarted.engine.members]
     group.stop()
     return "" if "n4" in names else f"a node restarts with {names}, and its log has n4 too"
 
 
-async def an_older_snapshot_changes_nothing() -> str:
+async def stale_snapshot_is_ignored() -> str:
     """A node must ignore a snapshot that is older than its commit index."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
@@ -182,19 +182,19 @@ async def an_older_snapshot_changes_nothing() -> str:
     return "" if disk.memory.last_index == last else "the log has changed"
 
 
-async def an_install_keeps_what_is_behind_it() -> str:
+async def snapshot_install_keeps_log_suffix() -> str:
     """A node that receives a snapshot of a prefix of its log must keep the entries after that prefix."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
     for follower in ("n2", "n3"):
         group.hold(follower, "n1")
-    for place in range(2):
-        group.submit("n1", *(put(f"{place}.{number}") for number in range(256)))
+    for batch in range(2):
+        group.submit("n1", *(put(f"{batch}.{number}") for number in range(256)))
     await group.settle()
     node = group["n2"]
     last, index = node.disk.memory.last_index, node.engine.core.commit_index + 1
-    is_as_meant = last > index and leader.disk.memory.last_index == last
-    assert is_as_meant, (last, index)
+    is_set_up = last > index and leader.disk.memory.last_index == last
+    assert is_set_up, (last, index)
     try:
         node.engine.install(index, node.disk.memory.term_at(index), Machine(), group.members)
     except LogEmptiedError:
@@ -204,7 +204,7 @@ async def an_install_keeps_what_is_behind_it() -> str:
     return "" if node.disk.memory.last_index == last else "the log has changed"
 
 
-async def a_leader_that_is_cut_off_answers_no_read() -> str:
+async def isolated_leader_serves_no_read() -> str:
     """A leader that is partitioned from all followers must not serve a linearizable read."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
@@ -216,12 +216,12 @@ async def a_leader_that_is_cut_off_answers_no_read() -> str:
     return "a leader that reaches nobody has answered a read" if is_answered else ""
 
 
-async def a_read_waits_until_it_is_applied() -> str:
+async def follower_read_waits_for_apply() -> str:
     """A lagging follower must not serve a read before it has applied the log up to the read index."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.hold("n1", "n3")
-    told = group.submit("n1", put("a"))
+    result = group.submit("n1", put("a"))
     await group.settle()
     link = group.link("n1", "n3")
     appends = link.frames.copy()
@@ -231,18 +231,18 @@ async def a_read_waits_until_it_is_applied() -> str:
     link.frames.rotate(-len(link.frames))
     await group.deliver("n1", "n3")  # delivers the read index, but not the entries
     is_stale = read.done() and not group["n3"].applier.machine.tasks
-    is_as_meant = isinstance(told.outcomes[0], Modified) and bool(appends)
+    is_set_up = isinstance(result.outcomes[0], Modified) and bool(appends)
     group.stop()
-    assert is_as_meant
+    assert is_set_up
     return "a read at a follower is answered before its entries are applied" if is_stale else ""
 
 
-async def what_the_next_leader_has_is_done_once() -> str:
+async def proposal_applies_once_across_failover() -> str:
     """The leader commits a forwarded claim, and crashes before the follower knows. The claim must apply once."""
     group = EngineGroup(3)
     await group.elect("n1")
     group.hold("n1", "n2")
-    told = group.submit("n2", take())
+    result = group.submit("n2", take())
     group.submit("n1", put("a"), put("b"))
     await group.settle()
     group["n2"].engine.core.set_election_timer(1e6)
@@ -250,12 +250,12 @@ async def what_the_next_leader_has_is_done_once() -> str:
     group.submit("n2", put("c"))  # this request is forwarded to the next leader
     await group.pass_s(2.0)
     claimed = [task for task in group["n3"].applier.machine.tasks.values() if task.work.claims]
-    count = len(told.calls)
+    count = len(result.calls)
     group.stop()
     return "" if len(claimed) <= 1 and count == 1 else f"one claim has taken {len(claimed)} tasks"
 
 
-async def what_came_twice_is_done_once() -> str:
+async def duplicate_proposal_applies_once() -> str:
     """A follower forwards a claim again after reconnecting. The claim must be applied only once."""
     group = EngineGroup(3)
     await group.elect("n1")
@@ -274,24 +274,24 @@ async def what_came_twice_is_done_once() -> str:
     return "" if len(claimed) == 1 else f"one claim has taken {len(claimed)} tasks"
 
 
-async def what_may_be_done_is_unknown() -> str:
+async def unacknowledged_write_has_unknown_outcome() -> str:
     """A leader replicates an entry but receives no acknowledgement. It must report an unknown outcome."""
     group = EngineGroup(3)
     leader = await group.elect("n1")
     for follower in ("n2", "n3"):
         group.hold(follower, "n1")
-    told = group.submit("n1", put("a"))
+    result = group.submit("n1", put("a"))
     await group.settle()
     await group.pass_s(7.0)
-    outcome: Any = told.outcomes[0]
-    code, has_it = outcome.code, "a" in group["n2"].applier.machine.tasks
-    is_as_meant = leader.disk.memory.last_index > 1
+    outcome: Any = result.outcomes[0]
+    code, is_applied = outcome.code, "a" in group["n2"].applier.machine.tasks
+    is_set_up = leader.disk.memory.last_index > 1
     group.stop()
-    assert is_as_meant
-    return "" if code == "outcome_unknown" else f"what may be done ({has_it}) is called {code}"
+    assert is_set_up
+    return "" if code == "outcome_unknown" else f"what may be done ({is_applied}) is called {code}"
 
 
-def what_is_dropped_counts_once() -> str:
+def compaction_during_sync_keeps_durable_index() -> str:
     """Compacting the log during a sync must not make entries that were appended meanwhile count as durable."""
     node = WalNode()
     node.append(b"a", b"b")
@@ -304,13 +304,13 @@ def what_is_dropped_counts_once() -> str:
     return "" if count == 2 else f"a sync of two entries has made {count} durable"
 
 
-def a_snapshot_has_the_members_of_its_entry() -> str:
+def snapshot_omits_uncommitted_configuration() -> str:
     """An isolated leader takes a snapshot and restarts. The snapshot must omit its uncommitted configuration."""
-    with undisturbed():
-        return " ".join(_snapshot_of_a_leader_that_is_cut_off())
+    with simulation_environment():
+        return " ".join(_snapshot_isolated_leader())
 
 
-def _snapshot_of_a_leader_that_is_cut_off() -> list[str]:
+def _snapshot_isolated_leader() -> list[str]:
     simulation = Simulation(Options(1, 3, 6.0, faults=(), clients=(0,)))
     cluster, world = simulation.cluster, simulation.world
     for node in cluster.nodes.values():
@@ -322,13 +322,13 @@ def _snapshot_of_a_leader_that_is_cut_off() -> list[str]:
     assert leader is not None
     for other in cluster.nodes:
         cluster.fabric.cut(leader.name, other, is_reset=True)
-    engine, upkeep = leader.engine, leader.running._compactor
-    upkeep._limits = upkeep._limits._replace(min_bytes_between=0)
-    upkeep._last_bytes = 0
+    engine, compactor = leader.engine, leader.running._compactor
+    compactor._limits = compactor._limits._replace(min_bytes_between=0)
+    compactor._last_bytes = 0
     leader.process.deliver(
-        lambda: engine.append_config(_list_of((*engine.members, _LEARNER))) and None
+        lambda: engine.append_config(_config_entry((*engine.members, _LEARNER))) and None
     )
-    leader.process.deliver(upkeep.consider)
+    leader.process.deliver(compactor.consider)
     world.run_until(3.3)
     leader.kill("killed")
     leader.start()

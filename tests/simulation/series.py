@@ -30,19 +30,19 @@ SOURCES: Final = ("client/raftq", "cluster/raftq_cluster", "tests/simulation", "
 RUN_CPU_S: Final = 1_800
 RUN_WALL_S: Final = 6 * 3_600.0
 PROGRESS_S: Final = 30.0
-_ENDED_S: Final = 10.0  # how long a process may take to exit after sending its result
+_EXIT_TIMEOUT_S: Final = 10.0  # how long a process may take to exit after sending its result
 
 Run = Callable[[Options], Summary]
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 def version(root: Path = ROOT) -> str:
     """Return a hash of the source code in ``SOURCES``."""
-    found = blake2b(digest_size=8)
+    digest = blake2b(digest_size=8)
     for source in SOURCES:
         for path in sorted((root / source).rglob("*.py")):
-            found.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes())
-    return found.hexdigest()
+            digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes())
+    return digest.hexdigest()
 
 
 class Results:
@@ -61,7 +61,7 @@ class Results:
             if kind != self._kind:
                 continue
             try:
-                yield Summary.of_line(data)
+                yield Summary.from_json(data)
             except (json.JSONDecodeError, TypeError):
                 continue
 
@@ -71,10 +71,10 @@ class Results:
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with self._path.open("a", encoding="utf-8") as file:
             # Start a new line if an interrupted series has left a partial line.
-            file.write(("\n" if file.tell() and not self._ends_well() else "")
-                       + f"{self._kind} {summary.line()}\n")  # fmt: skip
+            file.write(("\n" if file.tell() and not self._ends_with_newline() else "")
+                       + f"{self._kind} {summary.to_json()}\n")  # fmt: skip
 
-    def _ends_well(self) -> bool:
+    def _ends_with_newline(self) -> bool:
         assert self._path is not None
         with self._path.open("rb") as file:
             file.seek(-1, os.SEEK_END)
@@ -89,7 +89,7 @@ class _Job:
     began_s: float
 
 
-def _carry_out(run: Run, options: Options, result: "Connection[Summary, None]") -> None:
+def _run_in_child(run: Run, options: Options, result: "Connection[Summary, None]") -> None:
     """Run one seed in a forked process, and send its summary to the parent."""
     # Ignore signals that are sent to the whole process group, such as Ctrl-C. The parent kills this process.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -99,8 +99,8 @@ def _carry_out(run: Run, options: Options, result: "Connection[Summary, None]") 
     try:
         summary = run(options)
     except BaseException:  # noqa: BLE001 - any error is reported as a failed run
-        why = ["the simulation failed", *traceback.format_exc().splitlines()]
-        summary = Summary(options.seed, options.command(), broken=why, report=why)
+        reason = ["the simulation failed", *traceback.format_exc().splitlines()]
+        summary = Summary(options.seed, options.command(), violations=reason, report=reason)
     summary.cpu_s, summary.wall_s = _cpu_s() - before_s, time.monotonic() - began_s
     result.send(summary)
     result.close()
@@ -114,10 +114,10 @@ def _cpu_s() -> float:
 class Series:
     """Calls ``run`` for each seed in a forked process, ``jobs`` at a time."""
 
-    def __init__(self, run: Run, results: Results, say: Say, *, jobs: int) -> None:
+    def __init__(self, run: Run, results: Results, log: Log, *, jobs: int) -> None:
         self._run = run
         self._results = results
-        self._say = say
+        self._log = log
         self._jobs = jobs
         self._running: list[_Job] = []
         self._interrupted, self._interrupt = multiprocessing.Pipe(duplex=False)
@@ -131,15 +131,15 @@ class Series:
         """
         self._interrupt.send_bytes(b"")
 
-    def carry_out(self, todo: Sequence[Options], *, is_stopping_at_first: bool = False) -> bool:
+    def run_all(self, runs: Sequence[Options], *, stop_at_violation: bool = False) -> bool:
         """Run the seeds that have no saved result, and fill ``summaries``. Return whether all seeds have a result."""
-        seeds = {options.seed for options in todo}
-        known = self._known(seeds)
+        seeds = {options.seed for options in runs}
+        known = self._saved_results(seeds)
         self.summaries = list(known.values())
         if known:
-            self._say(f"{len(known)} of {len(seeds)} seeds were run before, and count")
-        waiting = iter([options for options in todo if options.seed not in known])
-        total, began_s, told_s = len(todo), time.monotonic(), time.monotonic()
+            self._log(f"{len(known)} of {len(seeds)} seeds were run before, and count")
+        waiting = iter([options for options in runs if options.seed not in known])
+        total, began_s, reported_s = len(runs), time.monotonic(), time.monotonic()
         try:
             self._fill(waiting)
             while self._running:
@@ -147,22 +147,22 @@ class Series:
                 if ended is None:
                     break
                 for summary in ended:
-                    self._take(summary)
-                if is_stopping_at_first and any(summary.broken for summary in ended):
+                    self._record(summary)
+                if stop_at_violation and any(summary.violations for summary in ended):
                     break
                 self._fill(waiting)
-                if time.monotonic() - told_s > PROGRESS_S:
-                    told_s = time.monotonic()
-                    self._progress(total, len(known), told_s - began_s)
+                if time.monotonic() - reported_s > PROGRESS_S:
+                    reported_s = time.monotonic()
+                    self._progress(total, len(known), reported_s - began_s)
         finally:
             self._end_all()
         return len(self.summaries) == total
 
-    def _known(self, seeds: Container[int]) -> dict[int, Summary]:
+    def _saved_results(self, seeds: Container[int]) -> dict[int, Summary]:
         """Return the saved result of each seed. If a seed has several, a failure takes precedence."""
         known: dict[int, Summary] = {}
         for summary in self._results.read():
-            if summary.seed in seeds and (summary.broken or summary.seed not in known):
+            if summary.seed in seeds and (summary.violations or summary.seed not in known):
                 known[summary.seed] = summary
         return known
 
@@ -175,11 +175,13 @@ class Series:
 
     def _start(self, options: Options) -> _Job:
         context = multiprocessing.get_context("fork")
-        here, there = context.Pipe(duplex=False)
-        process = context.Process(target=_carry_out, args=(self._run, options, there), daemon=True)
+        receiver, sender = context.Pipe(duplex=False)
+        process = context.Process(
+            target=_run_in_child, args=(self._run, options, sender), daemon=True
+        )
         process.start()
-        there.close()
-        return _Job(options, process, here, time.monotonic())
+        sender.close()
+        return _Job(options, process, receiver, time.monotonic())
 
     def _wait(self) -> list[Summary] | None:
         """Return the runs that have ended, perhaps none yet, or None if the series was interrupted."""
@@ -198,16 +200,18 @@ class Series:
         try:
             if job.result.poll():
                 return job.result.recv()
-            why = f"it did not end in {RUN_WALL_S:.0f} s"
+            reason = f"it did not end in {RUN_WALL_S:.0f} s"
         except EOFError:
-            why = f"its process ended without a word, or after {RUN_CPU_S} s of CPU"
+            reason = f"its process ended without a word, or after {RUN_CPU_S} s of CPU"
         finally:
             self._end(job)
-        return Summary(job.options.seed, job.options.command(), broken=[why], report=[why])
+        return Summary(
+            job.options.seed, job.options.command(), violations=[reason], report=[reason]
+        )
 
     def _end(self, job: _Job) -> None:
         job.result.close()
-        job.process.join(_ENDED_S)
+        job.process.join(_EXIT_TIMEOUT_S)
         if job.process.is_alive():
             job.process.kill()
             job.process.join()
@@ -219,15 +223,15 @@ class Series:
             self._end(job)
         self._running.clear()
 
-    def _take(self, summary: Summary) -> None:
+    def _record(self, summary: Summary) -> None:
         self._results.append(summary)
         self.summaries.append(summary)
         for line in summary.report:
-            self._say(line)
+            self._log(line)
 
     def _progress(self, total: int, before: int, seconds: float) -> None:
         done = len(self.summaries)
-        broken = sum(bool(summary.broken) for summary in self.summaries)
+        violations = sum(bool(summary.violations) for summary in self.summaries)
         left_s = seconds / max(1, done - before) * (total - done)
-        self._say(f"{done} of {total} seeds, {broken} broken,"
+        self._log(f"{done} of {total} seeds, {violations} broken,"
                   f" {seconds / 60:.1f} min gone, about {left_s / 60:.0f} min to go")  # fmt: skip

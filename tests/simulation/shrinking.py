@@ -16,26 +16,26 @@ MAX_RUNS: Final = 60
 class Shrinker:
     """Shrinks failing runs. ``run`` executes a simulation, and ``log`` prints progress."""
 
-    def __init__(self, run: Callable[[Options], Result], tell: Callable[[str], None]) -> None:
+    def __init__(self, run: Callable[[Options], Result], log: Callable[[str], None]) -> None:
         self._run = run
-        self._tell = tell
+        self._log = log
         self._runs = 0
-        self._may_stand_still = True
+        self._accepts_stalls = True
 
     def shrink(self, result: Result) -> Result:
         """Return the smallest failing run that was found, which may be ``result`` itself."""
-        self._may_stand_still = _stands_still(result)
+        self._accepts_stalls = _is_only_stalled(result)
         options = result.options
         faults = options.faults
         if faults is None:
             faults = tuple(fault.number for fault in result.planned if fault.at_s < result.seconds)
-        result = self._smaller(result, faults, lambda o, kept: o._replace(faults=kept))
+        result = self._minimize(result, faults, lambda o, kept: o._replace(faults=kept))
         clients = result.options.clients
         if clients is None:
             clients = tuple(range(result.clients))
-        return self._smaller(result, clients, lambda o, kept: o._replace(clients=kept))
+        return self._minimize(result, clients, lambda o, kept: o._replace(clients=kept))
 
-    def _smaller(
+    def _minimize(
         self,
         result: Result,
         numbers: Sequence[int],
@@ -62,12 +62,12 @@ class Shrinker:
             return None
         self._runs += 1
         result = self._run(options)
-        if result.broken and (self._may_stand_still or not _stands_still(result)):
-            self._tell(f"still broken: {options.command()}")
+        if result.violations and (self._accepts_stalls or not _is_only_stalled(result)):
+            self._log(f"still broken: {options.command()}")
             return result
         return None
 
 
-def _stands_still(result: Result) -> bool:
+def _is_only_stalled(result: Result) -> bool:
     """Return whether the run violates only liveness, and not safety."""
-    return all(sentence.startswith("no progress") for sentence in result.broken)
+    return all(message.startswith("no progress") for message in result.violations)

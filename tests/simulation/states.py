@@ -61,11 +61,11 @@ STATES: Final = (*_ANY, *_RUNNING)
 IMPOSSIBLE: Final = frozenset(
     {
         (fault, "down")
-        for fault in ("kill", "restart", "pause", "compact", "put_back", "(an aimed cut hits)")
+        for fault in ("kill", "restart", "pause", "compact", "roll_back", "(an aimed cut hits)")
     }
-    | {(fault, "starting") for fault in ("restart", "compact", "put_back")}
+    | {(fault, "starting") for fault in ("restart", "compact", "roll_back")}
     | {("restart", "draining")}
-    | {(fault, "changing") for fault in ("flip", "spoil", "rot", "wipe")}
+    | {(fault, "changing") for fault in ("flip_bit", "corrupt_file", "corrupt_values", "wipe")}
 )
 
 

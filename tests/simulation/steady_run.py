@@ -49,7 +49,9 @@ class Run:
             if write.status == DONE:
                 self.written.append(name)
             read = await gateway.read(name, Queues((), (), 1))
-            self.failures += [told.code for told in (write, read) if told.status != DONE]
+            self.failures += [
+                response.code for response in (write, read) if response.status != DONE
+            ]
             await asyncio.sleep(0.3)
 
     def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:

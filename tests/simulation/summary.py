@@ -21,22 +21,22 @@ class Summary:
     seed: int
     command: str
     profile: str = ""
-    broken: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
     trace_hash: str = ""
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     wall_s: float = 0.0
     counts: dict[str, int] = field(default_factory=dict)
     faults: dict[str, int] = field(default_factory=dict)
-    met: dict[str, int] = field(default_factory=dict)
+    hits: dict[str, int] = field(default_factory=dict)
     report: list[str] = field(default_factory=list)
 
-    def line(self) -> str:
+    def to_json(self) -> str:
         """Serialize the summary as one line of JSON."""
         return json.dumps(asdict(self), separators=(",", ":"))
 
     @classmethod
-    def of_line(cls, line: str) -> "Summary":
+    def from_json(cls, line: str) -> "Summary":
         return cls(**json.loads(line))
 
 
@@ -47,12 +47,12 @@ def summary_of(result: Result) -> Summary:
         seed=result.options.seed,
         command=result.options.command(),
         profile=result.profile,
-        broken=list(result.broken),
+        violations=list(result.violations),
         trace_hash=result.trace_hash,
         virtual_s=result.seconds,
         counts=dict(result.counts),
         faults=dict(coverage.faults),
-        met={_SEPARATOR.join(pair): count for pair, count in coverage.met.items()},
+        hits={_SEPARATOR.join(pair): count for pair, count in coverage.hits.items()},
     )
 
 
@@ -65,7 +65,7 @@ class Total:
         self.counts: Counter[str] = Counter()
         self.profiles: Counter[str] = Counter()
         self.coverage = Coverage()
-        self.broken: list[Summary] = []
+        self.violations: list[Summary] = []
         for summary in summaries:
             self.add(summary)
 
@@ -77,11 +77,11 @@ class Total:
         self.counts.update(summary.counts)
         self.profiles[summary.profile] += 1
         self.coverage.faults.update(summary.faults)
-        for pair, count in summary.met.items():
+        for pair, count in summary.hits.items():
             fault, _, state = pair.partition(_SEPARATOR)
-            self.coverage.met[fault, state] += count
-        if summary.broken:
-            self.broken.append(summary)
+            self.coverage.hits[fault, state] += count
+        if summary.violations:
+            self.violations.append(summary)
 
     def lines(self) -> list[str]:
         """Return the report: the fault coverage table, operations by outcome, totals and violations."""
@@ -90,8 +90,8 @@ class Total:
         rows = [(name, str(self.counts[name])) for name in sorted(self.counts) if name not in named]
         rows += [(f"seeds of profile {name}", str(self.profiles[name])) for name in self.profiles]
         possible = self.coverage.possible()
-        met = sum(self.coverage.met[cell] > 0 for cell in possible)
-        rows += [("cells of the table met", f"{met} of {len(possible)}"),
+        hits = sum(self.coverage.hits[cell] > 0 for cell in possible)
+        rows += [("cells of the table met", f"{hits} of {len(possible)}"),
                  ("virtual seconds", f"{self.virtual_s:.0f}"), ("CPU seconds", f"{self.cpu_s:.0f}"),
                  ("wall seconds of all runs", f"{self.wall_s:.0f}"),
                  ("seeds", str(self.seeds))]  # fmt: skip
@@ -106,9 +106,9 @@ class Total:
         return lines
 
     def _failures(self) -> list[str]:
-        if not self.broken:
+        if not self.violations:
             return ["no violations"]
-        lines = [f"{len(self.broken)} broken:"]
-        for summary in sorted(self.broken, key=lambda item: item.seed):
-            lines += [f"  {summary.command}", *(f"    {text}" for text in summary.broken[:3])]
+        lines = [f"{len(self.violations)} broken:"]
+        for summary in sorted(self.violations, key=lambda item: item.seed):
+            lines += [f"  {summary.command}", *(f"    {text}" for text in summary.violations[:3])]
         return lines

@@ -7,7 +7,7 @@ import pytest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
 from raftq_cluster.service import waiters
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 from tests.support.state_machine.task_table import modify
 
@@ -16,8 +16,8 @@ KEYS = pytest.mark.parametrize("key", ["", "k"])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
-    with undisturbed():
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    with simulation_environment():
         yield
 
 
@@ -64,7 +64,9 @@ def test_claim_has_an_unknown_outcome_and_its_task_is_released_after_the_outage(
     run = WaitingClaim(key)
     run.hand_over()
     run.wait(4.0)
-    assert [isinstance(it, NotDone) and it.code for it in run.outcomes] == ["outcome_unknown"]
+    assert [isinstance(outcome, NotDone) and outcome.code for outcome in run.outcomes] == [
+        "outcome_unknown"
+    ]
     run.cluster.fabric.heal()
     run.wait(3.0)
     assert run.is_claimable()

@@ -20,16 +20,18 @@ def power_cuts(*options: str) -> "subprocess.CompletedProcess[str]":
 @pytest.mark.slow
 def test_powercuts_loses_no_acknowledged_write() -> None:
     offset = int(version(), 16) % EVERY
-    told = power_cuts("--every", f"{EVERY}", "--offset", f"{offset}", "--one-variant")
-    assert told.returncode == 0, told.stdout + told.stderr
-    first, met, last = told.stdout.splitlines()[-3:]
+    process = power_cuts("--every", f"{EVERY}", "--offset", f"{offset}", "--one-variant")
+    assert process.returncode == 0, process.stdout + process.stderr
+    first, coverage, last = process.stdout.splitlines()[-3:]
     calls = {word.split()[1]: int(word.split()[0]) for word in first.split(": ")[1].split(", ")}
     assert {"write", "sync_data", "sync", "sync_directory", "create", "rename", "unlink"} <= {
         *calls
     }
-    installed, lists, leaderships = (int(number) for number in re.findall(r"\d+", met))
+    installed, configurations, leaderships = (
+        int(number) for number in re.findall(r"\d+", coverage)
+    )
     assert installed >= 2  # on the lagging follower and on the new node
-    assert lists >= 4  # initial, with a learner, with four voters, and after the removal
+    assert configurations >= 4  # initial, with a learner, with four voters, and after the removal
     assert leaderships >= 3  # initial, after the transfer, and after the leader is killed
     assert int(last.split()[0]) >= sum(calls.values()) // EVERY >= bounded(5, 25)
 
@@ -43,6 +45,8 @@ def test_cut_command_includes_mutant() -> None:
 @pytest.mark.slow
 @pytest.mark.weekly
 def test_powercuts_catches_snapshot_published_before_sync() -> None:
-    told = power_cuts("--mutant", "publish_a_snapshot_unsynced", "--every", "1200", "--variant", "EVERYTHING")  # fmt: skip
-    assert told.returncode == 1, told.stdout
-    assert "--mutant publish_a_snapshot_unsynced" in told.stdout
+    process = power_cuts(
+        "--mutant", "publish_a_snapshot_unsynced", "--every", "1200", "--variant", "EVERYTHING"
+    )
+    assert process.returncode == 1, process.stdout
+    assert "--mutant publish_a_snapshot_unsynced" in process.stdout

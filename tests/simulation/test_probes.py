@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
-from tests.simulation.probes import Written
+from tests.simulation.probes import LogModel
 
 
 @dataclass
-class Journal:
+class RecoveredLog:
     """A recovered log. ``terms`` holds the term of each entry after ``base_index``."""
 
     base_index: int
@@ -20,8 +20,8 @@ class Journal:
         return self.terms[index - self.base_index - 1]
 
 
-def three_synced_and_one_not() -> Written:
-    written = Written()
+def three_synced_and_one_not() -> LogModel:
+    written = LogModel()
     for index in (1, 2, 3):
         written.append(index, 1)
     written.begin_sync()
@@ -30,16 +30,16 @@ def three_synced_and_one_not() -> Written:
     return written
 
 
-def test_lacks_allows_missing_unsynced_entry() -> None:
-    assert three_synced_and_one_not().lacks(Journal(0, (1, 1, 1))) == 0
-    assert three_synced_and_one_not().lacks(Journal(0, (1, 1, 1, 1))) == 0
+def test_first_lost_index_allows_missing_unsynced_entry() -> None:
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(0, (1, 1, 1))) == 0
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(0, (1, 1, 1, 1))) == 0
 
 
-def test_lacks_reports_missing_or_changed_synced_entry() -> None:
-    assert three_synced_and_one_not().lacks(Journal(0, (1, 1))) == 3
-    assert three_synced_and_one_not().lacks(Journal(0, (1, 2, 1))) == 2
+def test_first_lost_index_reports_missing_or_changed_synced_entry() -> None:
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(0, (1, 1))) == 3
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(0, (1, 2, 1))) == 2
 
 
-def test_lacks_allows_entries_covered_by_snapshot() -> None:
-    assert three_synced_and_one_not().lacks(Journal(3, ())) == 0
-    assert three_synced_and_one_not().lacks(Journal(2, ())) == 3
+def test_first_lost_index_allows_entries_covered_by_snapshot() -> None:
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(3, ())) == 0
+    assert three_synced_and_one_not().first_lost_index(RecoveredLog(2, ())) == 3

@@ -10,7 +10,7 @@ from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 from tests.simulation.node import SimNode
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 from tests.support.state_machine.task_table import modify
 from tests.support.virtual.disk import Loss
@@ -20,8 +20,8 @@ TASKS = 5
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
-    with undisturbed():
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    with simulation_environment():
         yield
 
 
@@ -33,9 +33,9 @@ def survivor(*, idle_s: float, is_leader: bool = True) -> tuple[Run, SimNode]:
         insert = modify(inserts=[op.Insert("/a", f"t{number}")])
         run.result(node, lambda insert=insert: node.service.run([insert]))  # type: ignore[misc]
     run.wait(idle_s)
-    for one in run.nodes:
-        one.may_start = one is node
-        one.cut_power(Loss.EVERYTHING)
+    for member in run.nodes:
+        member.may_start = member is node
+        member.cut_power(Loss.EVERYTHING)
     node.start()
     run.wait(10.0, lambda: node.is_serving)
     return run, node

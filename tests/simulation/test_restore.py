@@ -9,7 +9,7 @@ import pytest
 from raftq_cluster.backends.api import BackendError
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
-from tests.simulation.simulation import Simulation, undisturbed
+from tests.simulation.simulation import Simulation, simulation_environment
 from tests.support.samples import bounded
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import Cut
@@ -17,7 +17,7 @@ from tests.support.state_machine.moves import Cut
 BACKUP_S, END_S = 3.0, 6.0
 
 
-class Restoring(Simulation):
+class RestoreSimulation(Simulation):
     """A run with an operator who takes a backup, and later asks the leader each second to restore it."""
 
     backup: Cut | None = None
@@ -64,8 +64,8 @@ class Restoring(Simulation):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", bounded([5], range(1, 21)))
 def test_backup_is_restored_under_faults_and_load(seed: int) -> None:
-    with undisturbed():
-        run = Restoring(Options(seed, 3, END_S))
+    with simulation_environment():
+        run = RestoreSimulation(Options(seed, 3, END_S))
         run.cluster.new_log_format = LATER
         run.world.after_s(BACKUP_S, run.operate)
-        assert run.run().broken == []
+        assert run.run().violations == []

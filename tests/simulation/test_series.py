@@ -26,23 +26,23 @@ def run(options):
         raise AssertionError("no")
     os._exit(3)
 series = Series(run, Results(None, ""), print, jobs=2)
-assert series.carry_out([Options(1), Options(2)])
+assert series.run_all([Options(1), Options(2)])
 for summary in series.summaries:
-    print(summary.seed, summary.broken)
+    print(summary.seed, summary.violations)
 """
 
 # The second run sends SIGTERM to its whole process group, and then again to its parent.
-ENDED = """
+TERMINATED = """
 import os, signal, sys
 from tests.simulation import __main__ as main
 from tests.simulation.summary import Summary
-def carry_out(options, **_how):
+def run_seed(options, **_how):
     if options.seed == 2:
         os.killpg(0, signal.SIGTERM)
         os.kill(os.getppid(), signal.SIGTERM)
         signal.pause()
     return Summary(options.seed, options.command())
-main.carry_out = carry_out
+main.run_seed = run_seed
 sys.argv[1:] = ["--seeds", "4", "--results", os.devnull]
 sys.exit(main.main())
 """
@@ -70,29 +70,32 @@ def test_series_ignores_results_of_other_options(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_series_with_violation_fails_and_prints_repro_command(tmp_path: Path) -> None:
-    told = series("--minutes", "0.1", "--seeds", "2", "--mutant", "apply_twice", "--no-shrink",
+    process = series("--minutes", "0.1", "--seeds", "2", "--mutant", "apply_twice", "--no-shrink",
                   "--results", tmp_path / "results")  # fmt: skip
-    assert told.returncode == 1
+    assert process.returncode == 1
     assert (
         "scripts/simulate --seed 1 --nodes 3 --minutes 0.1 --faults none --clients 0,4"
-        " --mutant apply_twice" in told.stdout
+        " --mutant apply_twice" in process.stdout
     )
-    assert "faults:" in told.stdout
+    assert "faults:" in process.stdout
 
 
 def test_results_count_seed_of_two_series_once(tmp_path: Path) -> None:
     results = Results(tmp_path / "results", "a-kind")
-    for seed, broken in ((1, []), (1, ["lost"]), (2, []), (1, []), (2, [])):
-        results.append(Summary(seed, "", broken=broken))
+    for seed, violations in ((1, []), (1, ["lost"]), (2, []), (1, []), (2, [])):
+        results.append(Summary(seed, "", violations=violations))
     whole = Series(pytest.fail, results, lambda _line: None, jobs=1)  # type: ignore[arg-type]
-    assert whole.carry_out([Options(1), Options(2)])
-    assert [(one.seed, one.broken) for one in whole.summaries] == [(1, ["lost"]), (2, [])]
+    assert whole.run_all([Options(1), Options(2)])
+    assert [(summary.seed, summary.violations) for summary in whole.summaries] == [
+        (1, ["lost"]),
+        (2, []),
+    ]
 
 
 @pytest.mark.parametrize("prelude", ["", DURING_FORK], ids=["during a run", "during a fork"])
 def test_terminated_series_reports_progress(prelude: str) -> None:
-    told = subprocess.run(
-        [sys.executable, "-c", prelude + ENDED],
+    process = subprocess.run(
+        [sys.executable, "-c", prelude + TERMINATED],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         check=False,
         capture_output=True,
@@ -100,20 +103,20 @@ def test_terminated_series_reports_progress(prelude: str) -> None:
         start_new_session=True,
         timeout=RUN_S,
     )
-    assert told.returncode == 2, told.stdout + told.stderr
-    assert [line.split() for line in told.stdout.splitlines() if "seeds  " in line] == [
+    assert process.returncode == 2, process.stdout + process.stderr
+    assert [line.split() for line in process.stdout.splitlines() if "seeds  " in line] == [
         ["seeds", "1"]
     ]
-    assert "cut off: 3 seeds were not run" in told.stdout
+    assert "cut off: 3 seeds were not run" in process.stdout
 
 
 def test_series_treats_run_without_result_as_failure() -> None:
-    told = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", FAILING],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         check=True,
         capture_output=True,
         text=True,
     )
-    assert "1 ['the simulation failed'" in told.stdout
-    assert "2 ['its process ended without a word" in told.stdout
+    assert "1 ['the simulation failed'" in process.stdout
+    assert "2 ['its process ended without a word" in process.stdout

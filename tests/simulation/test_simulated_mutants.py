@@ -4,22 +4,24 @@ import pytest
 
 from tests.simulation.mutants import MUTANTS, mutated
 from tests.simulation.options import Options
-from tests.simulation.scripts import Script, play
+from tests.simulation.scripts import Script, run_script
 from tests.simulation.simulation import simulate
 
-Caught = Options | Script
+Detector = Options | Script
 SCRIPTS = list(
-    {bug.caught: None for bug in MUTANTS.values() if not isinstance(bug.caught, Options)}
+    {bug.caught_by: None for bug in MUTANTS.values() if not isinstance(bug.caught_by, Options)}
 )
 
 
-def found(caught: Caught) -> list[str] | str:
+def violations_of(caught_by: Detector) -> list[str] | str:
     """Execute a random run or a script, and return its violations."""
-    return simulate(caught).broken if isinstance(caught, Options) else play(caught)
+    return (
+        simulate(caught_by).violations if isinstance(caught_by, Options) else run_script(caught_by)
+    )
 
 
-def name_of(caught: Caught) -> str:
-    return caught.command() if isinstance(caught, Options) else caught.__name__
+def name_of(caught_by: Detector) -> str:
+    return caught_by.command() if isinstance(caught_by, Options) else caught_by.__name__
 
 
 @pytest.mark.slow
@@ -27,22 +29,22 @@ def name_of(caught: Caught) -> str:
 @pytest.mark.weekly
 def test_simulate_catches_the_mutant(name: str) -> None:
     with mutated(name):
-        assert found(MUTANTS[name].caught), (
-            f"{name} is not caught by {name_of(MUTANTS[name].caught)}"
+        assert violations_of(MUTANTS[name].caught_by), (
+            f"{name} is not caught by {name_of(MUTANTS[name].caught_by)}"
         )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    sorted({b.caught for b in MUTANTS.values() if isinstance(b.caught, Options)}),
+    sorted({bug.caught_by for bug in MUTANTS.values() if isinstance(bug.caught_by, Options)}),
     ids=str,
 )
 @pytest.mark.weekly
 def test_simulate_passes_without_the_mutant(options: Options) -> None:
-    assert simulate(options).broken == []
+    assert simulate(options).violations == []
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.__name__)
-def test_play_passes_without_the_mutant(script: Script) -> None:
-    assert play(script) == ""
+def test_script_passes_without_the_mutant(script: Script) -> None:
+    assert run_script(script) == ""

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from raftq_cluster.service.schedules import runs
 from tests.checkers.schedules import evidence
-from tests.simulation.gateway import Rendered
+from tests.simulation.gateway import RenderingDriver
 from tests.simulation.options import Options
-from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, undisturbed
+from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, simulation_environment
 from tests.support.samples import bounded
 from tests.workloads.schedules import RECOVERY_S, ScheduleLoad
 
@@ -21,15 +21,15 @@ pytestmark = pytest.mark.slow
 SECONDS = 25.0  # short enough that the run skips the backlog phase
 
 
-class Scheduling(Simulation):
+class ScheduleSimulation(Simulation):
     """A simulation that runs only the schedule workload."""
 
     def __init__(self, seed: int, **options: Any) -> None:
         super().__init__(Options(seed, 3, SECONDS, clients=(), **options))
-        self.load = ScheduleLoad(self.gateway, repeat(Rendered(self.gateway)), str(seed))
+        self.load = ScheduleLoad(self.gateway, repeat(RenderingDriver(self.gateway)), str(seed))
         self.world.after_s(CLIENTS_AFTER_S, lambda: self.gateway.process.deliver(self.load.begin))
 
-    def _quieten(self) -> None:
+    def _stop_clients(self) -> None:
         ended = []
 
         async def finish() -> None:
@@ -37,7 +37,9 @@ class Scheduling(Simulation):
             ended.append(True)
 
         self.gateway.process.spawn(finish)
-        self._within(3 * RECOVERY_S, lambda: bool(ended), lambda: "the schedules are not checked")
+        self._require_within(
+            3 * RECOVERY_S, lambda: bool(ended), lambda: "the schedules are not checked"
+        )
 
     def _check(self) -> None:
         """Do nothing, because the schedule workload checks its own history."""
@@ -45,9 +47,9 @@ class Scheduling(Simulation):
 
 @pytest.mark.parametrize("seed", bounded([1], range(1, 31)))
 def test_schedules_run_each_time_once_under_faults(seed: int) -> None:
-    with undisturbed():
-        run = Scheduling(seed)
-        assert run.run().broken == []
+    with simulation_environment():
+        run = ScheduleSimulation(seed)
+        assert run.run().violations == []
     assert all(evidence(run.load.history).values())
 
 
@@ -55,10 +57,10 @@ def test_schedules_run_each_time_once_under_faults(seed: int) -> None:
 @pytest.mark.parametrize(
     ("bug", "kind"),
     [
-        (lambda it, old: replace(it, due=old.due), "time run twice"),
-        (lambda it, _old: replace(it, due=it.due + 3_000), "time missed"),
-        (lambda it, _old: replace(it, due=it.due + 3_600_000), "schedule stopped"),
-        (lambda it, _old: replace(it, overlap=True), "runs overlap"),
+        (lambda new, old: replace(new, due=old.due), "time run twice"),
+        (lambda new, _old: replace(new, due=new.due + 3_000), "time missed"),
+        (lambda new, _old: replace(new, due=new.due + 3_600_000), "schedule stopped"),
+        (lambda new, _old: replace(new, overlap=True), "runs overlap"),
     ],
 )
 def test_schedule_checks_catch_a_scheduler_that_stores_the_wrong_state(
@@ -72,6 +74,6 @@ def test_schedule_checks_catch_a_scheduler_that_stores_the_wrong_state(
             return advance(task, old, *rest)
 
     monkeypatch.setattr(runs, "advance", wrong)
-    with undisturbed():
-        broken = Scheduling(1, faults=()).run().broken
-    assert kind in {it.partition(":")[0] for it in broken}
+    with simulation_environment():
+        violations = ScheduleSimulation(1, faults=()).run().violations
+    assert kind in {text.partition(":")[0] for text in violations}

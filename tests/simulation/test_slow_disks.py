@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.faults.disk import all_disks_slow
 from tests.simulation.node import SimNode
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 
 SLOW = pytest.mark.parametrize("sync_s", [0.7, 2.0])
@@ -17,9 +17,11 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
-    monkeypatch.setattr("tests.simulation.gateway.CLIENT_S", 30.0)  # the Python client's timeout
-    with undisturbed():
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    monkeypatch.setattr(
+        "tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0
+    )  # the Python client's timeout
+    with simulation_environment():
         yield
 
 
@@ -135,7 +137,7 @@ def test_disk_watch_logs_slow_disks_once_and_then_no_stall(sync_s: float) -> Non
         assert log.info.mock_calls == 3 * [mock.call("the disks are no longer slow")]
 
 
-def _strike_all_disks_slow() -> Run:
+def _inject_all_disks_slow() -> Run:
     run = Run(1).start_clients()
     run.wait(1.0)
     all_disks_slow(run.simulation.context, Random(0))  # 2 s per sync
@@ -144,7 +146,7 @@ def _strike_all_disks_slow() -> Run:
 
 
 def test_all_disks_slow_sees_a_failover_and_no_violation() -> None:
-    cluster = _strike_all_disks_slow().cluster
+    cluster = _inject_all_disks_slow().cluster
     assert cluster.checker.violations == []
     assert cluster.coverage.counts["failovers with all disks slow"] == 1
 
@@ -161,8 +163,8 @@ def test_all_disks_slow_catches_a_mutant(
     monkeypatch: pytest.MonkeyPatch, target: str, mutant: object, violation: str
 ) -> None:
     monkeypatch.setattr(f"raftq_cluster.backends.raft.{target}", mutant)
-    (sentence,) = _strike_all_disks_slow().cluster.checker.violations
-    assert violation in sentence
+    (message,) = _inject_all_disks_slow().cluster.checker.violations
+    assert violation in message
 
 
 @SLOW

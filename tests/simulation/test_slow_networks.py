@@ -7,7 +7,7 @@ import pytest
 from raftq_cluster.core import operations as op
 from tests.checkers.history import DONE
 from tests.simulation.node import SimNode
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 from tests.support.state_machine.task_table import modify
 
@@ -16,9 +16,11 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
-    monkeypatch.setattr("tests.simulation.gateway.CLIENT_S", 30.0)  # the Python client's timeout
-    with undisturbed():
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    monkeypatch.setattr(
+        "tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0
+    )  # the Python client's timeout
+    with simulation_environment():
         yield
 
 
@@ -48,7 +50,8 @@ def insert(run: Run, node: SimNode, values: list[bytes]) -> list[str]:
 
     async def send() -> None:
         inserts = [
-            op.Insert("/b", f"{gateway.requests}.{n}", value=it) for n, it in enumerate(values)
+            op.Insert("/b", f"{gateway.requests}.{n}", value=value)
+            for n, value in enumerate(values)
         ]
         statuses.append((await gateway.submit(node.name, lambda _: modify(inserts=inserts))).status)
 
@@ -58,7 +61,7 @@ def insert(run: Run, node: SimNode, values: list[bytes]) -> list[str]:
 
 @pytest.mark.parametrize("choose", [Run.leader, follower])
 @pytest.mark.parametrize(("inbound", "outbound"), [(True, True), (True, False), (False, True)])
-def test_readiness_ends_requests_at_a_node_that_is_cut_off_and_at_no_other(
+def test_readiness_and_requests_fail_only_at_the_partitioned_node(
     choose: Callable[[Run], SimNode], inbound: bool, outbound: bool
 ) -> None:
     run = started(1)
@@ -67,7 +70,7 @@ def test_readiness_ends_requests_at_a_node_that_is_cut_off_and_at_no_other(
     statuses = insert(run, node, [b"1"])
     run.wait(2.4)
     assert statuses not in ([], [DONE])
-    assert [one for one in run.nodes if not one.backend.status().ready] == [node]
+    assert [member for member in run.nodes if not member.backend.status().ready] == [node]
     run.cluster.fabric.heal()
     run.wait(1.0)
     assert node.backend.status().ready

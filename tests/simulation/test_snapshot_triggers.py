@@ -9,7 +9,7 @@ import pytest
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.core import operations as op
 from tests.simulation.node import SimNode
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 from tests.support.state_machine.task_table import modify
 from tests.support.virtual.disk import Fault
@@ -19,15 +19,15 @@ TASKS = 20
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
-    with undisturbed():
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    with simulation_environment():
         yield
 
 
 def formed(nodes: int, cpu_step_s: float, **limits: int) -> Run:
     """Return a cluster in which the size of the log causes no snapshot."""
     run = Run(1, nodes)
-    run.cluster.bounds = CompactionLimits(**limits)
+    run.cluster.compaction_limits = CompactionLimits(**limits)
     run.cluster.cpu_step_s = cpu_step_s
     return run.form()
 
@@ -44,8 +44,8 @@ def with_long_replay(nodes: int) -> tuple[Run, SimNode]:
 
 def await_restart(run: Run, node: SimNode) -> int:
     """Check that a node comes back with all tasks, and return the log index of the snapshot that it has loaded."""
-    run.wait(10.0, lambda: node.lives == 2 and node.is_serving)
-    assert node.lives == 2
+    run.wait(10.0, lambda: node.incarnations == 2 and node.is_serving)
+    assert node.incarnations == 2
     assert len(node.running.applier.machine.tasks) == TASKS
     return int(node.running._compactor._last_index)
 

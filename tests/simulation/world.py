@@ -13,7 +13,7 @@ from typing import Final
 
 NS_PER_S: Final = 1_000_000_000
 NS_PER_MS: Final = 1_000_000
-_TAIL: Final = 4_000  # lines of the trace that are kept for a report
+_TRACE_LINES: Final = 4_000  # lines of the trace that are kept for a report
 
 
 class Event:
@@ -40,7 +40,7 @@ class World:
         self._heap: list[tuple[int, int, Event]] = []
         self._count = 0
         self._hash = blake2b(digest_size=16)
-        self.tail: deque[str] = deque(maxlen=_TAIL)
+        self.tail: deque[str] = deque(maxlen=_TRACE_LINES)
 
     @property
     def now_s(self) -> float:

@@ -7,7 +7,7 @@ from typing import Final
 from raftq.transport.text import TextChannel, _Connection
 from raftq.transport.urls import Address
 from raftq.wire.text import CONNECTION_RID, FramingError, Reply, ReplyParser
-from tests.fuzz.client_calls import ANSWERS, CALLS, ask, check_answered
+from tests.fuzz.client_calls import CALLS, RESPONSE_BODIES, check_ok_response, make_call
 from tests.fuzz.source import Source
 from tests.support.in_process.text_transport import FakeTransport
 
@@ -18,12 +18,12 @@ LINES: Final = (b"1 error no\n", b"1 error unavailable: none\n", b"- error bad_r
                 b"1 ok 999999999999 x\n")  # fmt: skip
 
 
-class AnyNode(FakeTransport):
+class FakeNode(FakeTransport):
     """Answers the first request with the given chunks of bytes, and disconnects."""
 
-    def __init__(self, protocol: _Connection, pieces: list[bytes]) -> None:
+    def __init__(self, protocol: _Connection, chunks: list[bytes]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._pieces = pieces
+        self._chunks = chunks
         self._is_lost = False
         super().__init__(protocol)  # type: ignore[arg-type] # it also has ``data_received``
 
@@ -32,8 +32,8 @@ class AnyNode(FakeTransport):
         self._loop.call_soon(self._answer)
 
     def _answer(self) -> None:
-        while self._pieces and not self._is_closing:
-            self._protocol.data_received(self._pieces.pop(0))
+        while self._chunks and not self._is_closing:
+            self._protocol.data_received(self._chunks.pop(0))
         self.abort()
 
     def abort(self) -> None:
@@ -46,14 +46,14 @@ class AnyNode(FakeTransport):
 class Channel(TextChannel):
     """A text channel that is connected to a ``FakeNode``."""
 
-    def __init__(self, pieces: list[bytes]) -> None:
+    def __init__(self, chunks: list[bytes]) -> None:
         super().__init__(Address("raftq", "node", 1))
-        self._pieces = pieces
+        self._chunks = chunks
 
     async def _open(self) -> _Connection:
         self._connecting = None
         self._connection = _Connection("node", 1.0, 1.0)
-        AnyNode(self._connection, self._pieces)
+        FakeNode(self._connection, self._chunks)
         return self._connection
 
 
@@ -61,48 +61,48 @@ def fuzz(data: bytes) -> None:
     """Answer a client call with replies generated from ``data``, and check the outcome."""
     source = Source(data)
     call = source.pick(CALLS)
-    said = b"".join(_said(source) for _ in range(source.below(4)))
-    pieces = source.pieces(said + source.rest())
-    replies = _replies(pieces)
-    told, error = asyncio.run(ask(call, Channel(list(pieces))))
-    mine = [reply for reply in replies if reply.rid in (1, CONNECTION_RID)]
-    if mine and mine[0].word == "ok":
-        check_answered(call, mine[0].body, told, error)
-    elif not mine or mine[0].rid != CONNECTION_RID:
+    response = b"".join(_generate_reply(source) for _ in range(source.below(4)))
+    chunks = source.chunks(response + source.rest())
+    replies = _replies(chunks)
+    result, error = asyncio.run(make_call(call, Channel(list(chunks))))
+    matching = [reply for reply in replies if reply.rid in (1, CONNECTION_RID)]
+    if matching and matching[0].word == "ok":
+        check_ok_response(call, matching[0].body, result, error)
+    elif not matching or matching[0].rid != CONNECTION_RID:
         assert error is not None, "a success that nobody told"
-        if call.changes and not replies:
+        if call.is_write and not replies:
             assert error.code in ("outcome_unknown", "protocol")
 
 
-def _said(source: Source) -> bytes:
+def _generate_reply(source: Source) -> bytes:
     if source.below(4) == 3:
         return source.pick(LINES)
-    body = source.pick(ANSWERS).encode()
+    body = source.pick(RESPONSE_BODIES).encode()
     if source.below(8) == 7:
         at = source.below(len(body))
         body = body[:at] + source.blob(3) + body[at + source.below(3) :]
     return source.pick(HEADS) % (len(body), body)
 
 
-def _replies(pieces: list[bytes]) -> list[Reply]:
+def _replies(chunks: list[bytes]) -> list[Reply]:
     """Return the replies before the first framing error, and check that the chunking does not affect them."""
-    stream = b"".join(pieces)
+    stream = b"".join(chunks)
     single, _ = _read([stream[at : at + 1] for at in range(len(stream))])
-    cut, is_cut_good = _read(pieces)
-    whole, is_good = _read([stream])
-    assert is_cut_good == is_good
-    if is_good:
-        assert cut == whole == single
-    assert single[: len(cut)] == cut
-    return cut
+    chunked, is_chunked_valid = _read(chunks)
+    whole, is_valid = _read([stream])
+    assert is_chunked_valid == is_valid
+    if is_valid:
+        assert chunked == whole == single
+    assert single[: len(chunked)] == chunked
+    return chunked
 
 
-def _read(pieces: list[bytes]) -> tuple[list[Reply], bool]:
+def _read(chunks: list[bytes]) -> tuple[list[Reply], bool]:
     parser = ReplyParser(max_body_bytes=5_000)
     replies: list[Reply] = []
     try:
-        for piece in pieces:
-            replies += parser.feed(piece)
+        for chunk in chunks:
+            replies += parser.feed(chunk)
     except FramingError:
         return replies, False
     return replies, True
@@ -111,7 +111,7 @@ def _read(pieces: list[bytes]) -> tuple[list[Reply], bool]:
 def seeds() -> Iterator[bytes]:
     """Yield each call with each response body, and with unrelated or malformed lines."""
     for number in range(len(CALLS)):
-        for answer in range(len(ANSWERS)):
+        for answer in range(len(RESPONSE_BODIES)):
             yield bytes((number, 1, 0, answer, 0, 0))
         yield bytes((number, 1, 0, 0, 2)) + bytes((3, 4, 9, 30))
     for line in range(len(LINES)):

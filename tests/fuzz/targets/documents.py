@@ -23,8 +23,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, Verb
+from tests.fuzz.json_documents import InvalidOdds, document, to_json
 from tests.fuzz.source import Source
-from tests.fuzz.trees import Odds, document, in_json
 
 ALL: Final = tuple(VERBS.values())
 
@@ -35,11 +35,11 @@ class Builder:
     limits = Limits(max_value_bytes=10_000, max_err_bytes=200, max_operations=6)
 
     def __init__(self) -> None:
-        self._made = 0
+        self._count = 0
 
     def new_id(self) -> str:
-        self._made += 1
-        return f"id-{self._made}"
+        self._count += 1
+        return f"id-{self._count}"
 
 
 def fuzz(data: bytes) -> None:
@@ -50,7 +50,7 @@ def fuzz(data: bytes) -> None:
     if mode > 1:
         (_read if mode == 2 else _value)(verb, source.rest())
         return
-    _read(verb, in_json(document(verb.request, Odds(source, source.pick((200, 30, 5))))))
+    _read(verb, to_json(document(verb.request, InvalidOdds(source, source.pick((200, 30, 5))))))
 
 
 def _read(verb: Verb, body: bytes) -> None:
@@ -75,7 +75,7 @@ def _read(verb: Verb, body: bytes) -> None:
 
 def _values(segment: Any) -> Iterator[bytes]:
     """Yield the JSON values that the segment's modify operations store."""
-    for modify in (op.Modify(*it) for it in segment if it[0] == op.MODIFY):
+    for modify in (op.Modify(*operation) for operation in segment if operation[0] == op.MODIFY):
         more = op.more_of(modify)
         rows: list[Any] = [*starmap(op.Insert, modify.inserts), *starmap(op.Change, modify.changes)]
         yield from (row.value for row in rows if row.value and row.encoding == op.JSON)
@@ -85,8 +85,8 @@ def _values(segment: Any) -> Iterator[bytes]:
 
 def _check_value(text: bytes) -> None:
     """Check that the client decodes a stored value as the standard JSON parser does."""
-    said = json.loads(text, parse_int=_integer)
-    assert json.loads(json.dumps(decode_json(text)), parse_int=_integer) == said
+    expected = json.loads(text, parse_int=_integer)
+    assert json.loads(json.dumps(decode_json(text)), parse_int=_integer) == expected
 
 
 def _integer(digits: str) -> int | float:
@@ -112,7 +112,8 @@ def seeds() -> Iterator[bytes]:
     names = [verb.name for verb in ALL]
     modify = names.index("modify")
     values = [
-        b"1e400", b"9" * 400, b"9" * 5_000, b"-0", b'"\\u0000"', b'"\\ud800"', b'{"a":1,"a":2}', b"[" * 201 + b"]" * 201,
+        b"1e400", b"9" * 400, b"9" * 5_000, b"-0", b'"\\u0000"', b'"\\ud800"', b'{"a":1,"a":2}',
+        b"[" * 201 + b"]" * 201,
         b"[" * 200 + b"]" * 200, b"NaN", b"null", b"18446744073709551616", b"0.1e-999", b'"\\ud83d\\ude00"',
     ]  # fmt: skip
     for value in values:

@@ -16,36 +16,36 @@ from raftq.wire.export_file import (
     _encode,
     _encode_frame,
 )
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 
 HEADER: Final = ExportHeader(
     format=2, records=3, id="0" * 32, made_at=5, version="1", backend="raft"
 )
 
 
-def written(parts: list[bytes]) -> bytes:
+def file_bytes(parts: list[bytes]) -> bytes:
     """Return an export file that contains ``parts``."""
     writer = Writer()
-    pieces = [
+    chunks = [
         writer.header(HEADER),
         *map(writer.part, parts),
         writer.footer(RecordCounts(tasks=2), "1" * 32),
     ]
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
-def read(pieces: list[bytes]) -> list[Frame] | None:
+def read(chunks: list[bytes]) -> list[Frame] | None:
     """Return the frames of a file, or None if the reader refuses it."""
     reader, frames = Reader(), list[Frame]()
     try:
-        for piece in pieces:
-            frames += reader.feed(piece)
+        for chunk in chunks:
+            frames += reader.feed(chunk)
         assert reader.end() == frames[-1]
     except ExportFileError as error:
-        why = str(error)
+        reason = str(error)
     else:
         return frames
-    assert why
+    assert reason
     return None
 
 
@@ -55,28 +55,28 @@ def fuzz(data: bytes) -> None:
     mode = source.below(4)
     if mode == 3:
         stream = source.rest()
-        assert read(source.pieces(stream)) == read([stream])
+        assert read(source.chunks(stream)) == read([stream])
         return
     if mode == 2:
         frames = [_encode_frame(source.below(5), _payload(source)) for _ in range(source.below(5))]
         stream = MAGIC + b"".join(frames)
-        assert read(source.pieces(stream)) == read([stream])
+        assert read(source.chunks(stream)) == read([stream])
         return
     parts = [source.blob(60) for _ in range(source.below(4))]
-    genuine = written(parts)
-    whole = read(source.pieces(genuine))
+    original = file_bytes(parts)
+    whole = read(source.chunks(original))
     assert whole is not None
     assert [frame.payload for frame in whole if isinstance(frame, Part)] == parts
     assert whole[0] == HEADER
-    changed = damaged(source, genuine)
-    assert changed == genuine or read(source.pieces(changed)) is None
+    changed = corrupt(source, original)
+    assert changed == original or read(source.chunks(changed)) is None
 
 
 def _payload(source: Source) -> bytes:
-    what = source.below(4)
-    if what == 0:
+    choice = source.below(4)
+    if choice == 0:
         return _encode(HEADER)
-    if what == 1:
+    if choice == 1:
         return _encode(
             Footer(
                 parts=source.below(3), counts=RecordCounts(), digest="", checksum=source.blob(16)
@@ -87,8 +87,8 @@ def _payload(source: Source) -> bytes:
 
 def seeds() -> Iterator[bytes]:
     """Yield a file with each kind of corruption, crafted frames, and an intact file."""
-    for what in range(6):
-        yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 0, 1, 90, 0, 60, what, 5, 1, 1, 2))
+    for choice in range(6):
+        yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 0, 1, 90, 0, 60, choice, 5, 1, 1, 2))
     yield bytes((2, 3, 1, 0, 2, 2, 4, 1, 2, 3, 4, 3, 1, 1, 0))
-    yield b"\3" + written([b"\x90", b"\x91\xc0"])
+    yield b"\3" + file_bytes([b"\x90", b"\x91\xc0"])
     yield b"\3" + MAGIC + _encode_frame(1, b"\x81\xa1a" * 1_300)

@@ -14,22 +14,22 @@ from raftq_cluster.dialects.entroq.routes import CONNECT, REST, ROUTES
 from raftq_cluster.servers.http.routes import ROUTES as V1
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.verbs import VERBS
-from tests.fuzz.served import Served, Stage, settle
+from tests.fuzz.json_documents import InvalidOdds, document, to_json
+from tests.fuzz.served import FuzzedNode, ReusedNode, settle
 from tests.fuzz.source import Source
-from tests.fuzz.trees import Odds, document, in_json
 
 LIMITS: Final = Limits(
     max_body_bytes=20_000, max_value_bytes=10_000, max_err_bytes=100, max_operations=5
 )
 POSTED: Final = tuple(route for route in V1 if isinstance(route, VerbSpec) and route.takes_body)
 ENTROQ: Final = tuple(route for route in ROUTES if route.http_method == "POST")
-BEFORE: Final = (
+SETUP_REQUEST: Final = (
     b'{"inserts":[{"queue":"q","id":"a","value":1},{"queue":"/q","id":"b","value_b64":"AA=="}],'
     b'"doc_inserts":[{"namespace":"n","key":"k","id":"a","value":[2]}]}'
 )
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """One response."""
 
     status: int
@@ -40,21 +40,21 @@ class Answer(NamedTuple):
 def fuzz(data: bytes) -> None:
     """Send requests generated from ``data``, and check the responses."""
     source = Source(data)
-    stage = _stage()
-    stage.run((_bytes, _v1, _entroq)[source.below(3)](source, stage.node))
+    reused = _reused_node()
+    reused.run((_bytes, _v1, _entroq)[source.below(3)](source, reused.node))
 
 
 @cache
-def _stage() -> Stage:
-    return Stage(LIMITS)
+def _reused_node() -> ReusedNode:
+    return ReusedNode(LIMITS)
 
 
-def answers(said: bytes) -> list[Answer]:
+def parse_responses(output: bytes) -> list[Response]:
     """Split a server's output into responses, and assert that none is truncated."""
     found = []
-    while said:
-        head, end, rest = said.partition(b"\r\n\r\n")
-        assert end, said[:200]
+    while output:
+        head, end, rest = output.partition(b"\r\n\r\n")
+        assert end, output[:200]
         text = head.decode()
         status = int(text.split()[1])
         length = [
@@ -63,25 +63,25 @@ def answers(said: bytes) -> list[Answer]:
             if line.lower().startswith("content-length: ")
         ]
         size = int(length[0]) if length and not (rest.startswith(b"HTTP/1.1 ") or not rest) else 0
-        found.append(Answer(status, text, rest[:size]))
+        found.append(Response(status, text, rest[:size]))
         assert len(rest) >= size, "half an answer"
-        said = rest[size:]
+        output = rest[size:]
     return found
 
 
-async def _bytes(source: Source, node: Served) -> None:
-    pieces = source.pieces(source.rest())
+async def _bytes(source: Source, node: FuzzedNode) -> None:
+    chunks = source.chunks(source.rest())
     connection, transport = node.http()
-    for piece in pieces:
+    for chunk in chunks:
         if transport.is_closing():
             break
-        connection.data_received(piece)
+        connection.data_received(chunk)
         await settle(transport)
-    said = transport.said
+    output = transport.said
     transport.lose()
     await settle(transport)
-    for answer in answers(said):
-        assert answer.status != 500, answer
+    for response in parse_responses(output):
+        assert response.status != 500, response
 
 
 def _request(path: str, body: bytes, **headers: str) -> bytes:
@@ -93,30 +93,32 @@ def _request(path: str, body: bytes, **headers: str) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def _ask(node: Served, raw: bytes) -> Answer:
+async def _send(node: FuzzedNode, raw: bytes) -> Response:
     connection, transport = node.http()
     connection.data_received(raw)
     await settle(transport)
-    said = transport.said
+    output = transport.said
     transport.lose()
-    (answer,) = answers(said)
-    assert answer.status != 500, answer
-    return answer
+    (response,) = parse_responses(output)
+    assert response.status != 500, response
+    return response
 
 
-async def _on_new_node(node: Served, raw: bytes) -> Answer:
-    node.forget()
-    prepared = await _ask(node, _request("/v1/modify", BEFORE, Content_Type="application/json"))
+async def _on_new_node(node: FuzzedNode, raw: bytes) -> Response:
+    node.reset()
+    prepared = await _send(
+        node, _request("/v1/modify", SETUP_REQUEST, Content_Type="application/json")
+    )
     assert prepared.status == 200
-    return await _ask(node, raw)
+    return await _send(node, raw)
 
 
-async def _v1(source: Source, node: Served) -> None:
+async def _v1(source: Source, node: FuzzedNode) -> None:
     route = source.pick(POSTED)
-    tree = document(VERBS[route.name].request, Odds(source, source.pick((200, 30, 5))))
+    tree = document(VERBS[route.name].request, InvalidOdds(source, source.pick((200, 30, 5))))
     tree.pop("wait_ms", None)
     if "{" not in route.path and route.method == "POST":
-        raw = _request(route.path, in_json(tree), Content_Type="application/json")
+        raw = _request(route.path, to_json(tree), Content_Type="application/json")
         json.loads((await _on_new_node(node, raw)).body)
 
 
@@ -149,20 +151,22 @@ def _message(source: Source, names: tuple[str, ...], depth: int) -> dict[str, An
     message: dict[str, Any] = {}
     for _ in range(source.below(5)):
         name = source.pick(names)
-        what = source.below(8)
-        if name in ("queues", "sets", *NAMES[5:13]) and what:
+        choice = source.below(8)
+        if name in ("queues", "sets", *NAMES[5:13]) and choice:
             items = [_message(source, PARTS, depth - 1) for _ in range(1 + source.below(2))]
             message[name] = [source.pick(TEXTS)] if name == "queues" else items
         elif (
-            name in ("oldId", "newData", "set", "taskToMatch", "claimQuery") and what and depth > 0
+            name in ("oldId", "newData", "set", "taskToMatch", "claimQuery")
+            and choice
+            and depth > 0
         ):
             message[name] = _message(source, PARTS, depth - 1)
         else:
-            message[name] = source.pick(SCALARS if what < 3 else TEXTS)
+            message[name] = source.pick(SCALARS if choice < 3 else TEXTS)
     return message
 
 
-async def _entroq(source: Source, node: Served) -> None:
+async def _entroq(source: Source, node: FuzzedNode) -> None:
     route = source.pick(ENTROQ)
     if route.method == "Claim":
         return  # EntroQ's Claim blocks until a task arrives or the client disconnects
@@ -174,19 +178,19 @@ async def _entroq(source: Source, node: Served) -> None:
     rest = await _on_new_node(node, _request(REST + route.path, body, **headers))
     connect = await _on_new_node(node, _request(f"{CONNECT}/{route.method}", body, **headers))
     assert (rest.status == 200) == (connect.status == 200), (rest, connect)
-    told, also_told = json.loads(rest.body), json.loads(connect.body)
+    rest_body, connect_body = json.loads(rest.body), json.loads(connect.body)
     if rest.status == 200:
-        assert _same(told) == _same(also_told)
+        assert _without_ids(rest_body) == _without_ids(connect_body)
     else:
         assert rest.status == connect.status
-        assert told["message"] == also_told["message"]
+        assert rest_body["message"] == connect_body["message"]
 
 
-def _same(answer: Any) -> Any:
+def _without_ids(response: Any) -> Any:
     """Return a response without its ids, which differ between requests."""
-    if isinstance(answer, dict):
-        return {name: _same(item) for name, item in answer.items() if name != "id"}
-    return [_same(item) for item in answer] if isinstance(answer, list) else answer
+    if isinstance(response, dict):
+        return {name: _without_ids(item) for name, item in response.items() if name != "id"}
+    return [_without_ids(item) for item in response] if isinstance(response, list) else response
 
 
 def seeds() -> Iterator[bytes]:
@@ -196,7 +200,8 @@ def seeds() -> Iterator[bytes]:
     heads = [
         b"GET /v1/time HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" + length + b"\r\n" + body,
-        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n"
+        b"POST /v1/claim HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+        b"Transfer-Encoding: chunked\r\n\r\n"
         b"10\r\n" + body + b"\r\n0\r\n\r\n",
         b"GET /v1/tasks?queue=%2Fq&limit=x HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET /v1/tasks/a%2Fb HTTP/1.1\r\nHost: localhost\r\n\r\n",

@@ -7,21 +7,25 @@ from typing import Final
 
 from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/node")
 PATH: Final = DIRECTORY / IDENTITY_NAME
-BIRTH: Final = "0123456789abcdef"
+DATA_DIR_ID: Final = "0123456789abcdef"
 IDENTITIES: Final = (
-    NodeIdentity(cluster_id="", node_id="n1", data_dir_id=BIRTH),
+    NodeIdentity(cluster_id="", node_id="n1", data_dir_id=DATA_DIR_ID),
     NodeIdentity(
-        cluster_id="c1", node_id="n1", data_dir_id=BIRTH, first_members=b"\x92\1\2", first_index=7
+        cluster_id="c1",
+        node_id="n1",
+        data_dir_id=DATA_DIR_ID,
+        first_members=b"\x92\1\2",
+        first_index=7,
     ),
 )
 
 
-def written(identity: NodeIdentity) -> bytes:
+def file_bytes(identity: NodeIdentity) -> bytes:
     """The bytes of an identity's file."""
     disk = VirtualDisk()
     directory = DataDir.open(disk, DIRECTORY)
@@ -34,8 +38,8 @@ def fuzz(data: bytes) -> None:
     source = Source(data)
     mode = source.below(4)
     if mode < 2:
-        genuine = IDENTITIES[mode]
-        content = damaged(source, written(genuine))
+        original = IDENTITIES[mode]
+        content = corrupt(source, file_bytes(original))
     else:
         content = source.rest()
         if mode == 3:
@@ -46,17 +50,17 @@ def fuzz(data: bytes) -> None:
     try:
         found = DataDir.open(disk, DIRECTORY).identity
     except (CorruptError, UnsupportedFormatError):
-        assert mode > 1 or content != written(genuine), "refused, and undamaged"
+        assert mode > 1 or content != file_bytes(original), "refused, and undamaged"
         return
     assert found is not None
     if mode < 2:
-        assert found == genuine
-        assert content == written(genuine)
+        assert found == original
+        assert content == file_bytes(original)
     assert found.first_index is not True
-    assert DataDir.open(_with(content), DIRECTORY).identity == found
+    assert DataDir.open(_disk_with(content), DIRECTORY).identity == found
 
 
-def _with(content: bytes) -> VirtualDisk:
+def _disk_with(content: bytes) -> VirtualDisk:
     disk = VirtualDisk()
     disk.make_directory(DIRECTORY)
     disk.replace(PATH, content)
@@ -67,8 +71,8 @@ def seeds() -> Iterator[bytes]:
     """Yield corrupted and intact files for each of ``IDENTITIES``."""
     for number, identity in enumerate(IDENTITIES):
         yield bytes((number, 0, 0, 70, 0, 3))
-        yield bytes((2,)) + written(identity)
-        head, _, _ = written(identity).partition(b"crc32")
+        yield bytes((2,)) + file_bytes(identity)
+        head, _, _ = file_bytes(identity).partition(b"crc32")
         yield bytes((3,)) + head
     yield b"\3format = 3\ncluster_id = 'c'\nnode_id = 'n'\n"
     yield b"\2format = 9\n"

@@ -16,8 +16,8 @@ from raftq.jobs.serialization.stored_errors import load_error, name_of, store_er
 from raftq.testing import InMemoryApp
 from raftq.wire.job_header import JobHeader
 from raftq.wire.journal.entries import StoredError
+from tests.fuzz.json_documents import NUMBERS, ODD, TEXTS
 from tests.fuzz.source import Source
-from tests.fuzz.trees import NUMBERS, ODD, TEXTS
 
 CUTOFF: Final = time(17, 0)
 NOON: Final = "2030-07-01T12:00:00+02:00"
@@ -38,7 +38,7 @@ FIELDS: Final = (*JobHeader.__struct_fields__, "unknown")
 JUNK: Final = tuple(each for each in (*ODD, *NUMBERS, *TEXTS) if not isinstance(each, bytes))
 ERROR_FIELDS: Final = ("code", "args", "add_note", "__notes__", "__cause__", "__class__", "lineno")
 
-touched: list[str] = []  # records code that deserialization must not run, but did
+executed: list[str] = []  # records code that deserialization must not run, but did
 
 
 class Stop(pydantic.BaseModel):
@@ -58,23 +58,23 @@ class Order:
 
     @property
     def total(self) -> int:
-        touched.append("a property")
+        executed.append("a property")
         return 0
 
 
 class ConstructedError(Exception):
     def __init__(self, *args: object) -> None:
-        touched.append("a constructor")
+        executed.append("a constructor")
 
 
 def fuzz(data: bytes) -> None:
     """Run some values as jobs and workflows, and rebuild some exceptions."""
     source = Source(data)
-    touched.clear()
+    executed.clear()
     _run([_value(source) for _ in range(1 + source.below(6))])
     for _ in range(source.below(8)):
         store_error(load_error(_stored_error(source)))
-    assert not touched
+    assert not executed
     assert (CUTOFF.tzinfo, Order.hours.closes.tzinfo) == (None, None)
 
 

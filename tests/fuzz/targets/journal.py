@@ -19,7 +19,7 @@ from raftq_cluster.backends.raft.storage.records import (
     pack_record,
     segment_seed,
 )
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.wal_node import DIRECTORY, SEGMENT_BYTES, WalNode
 
@@ -118,7 +118,7 @@ def fuzz(data: bytes) -> None:
         if source.below(16) == 15:
             disk.remove(path)
         else:
-            disk.replace(path, damaged(source, disk.content(path)))
+            disk.replace(path, corrupt(source, disk.content(path)))
         if not disk.paths():
             return
     covered = history.covered_by(disk)
@@ -185,8 +185,8 @@ def seeds() -> Iterator[bytes]:
     yield (
         bytes((0, 9)) + appends * 3 + bytes((3, 5, 0, 3)) + bytes((1, 0)) + bytes((1, 0, 60, 0, 3))
     )
-    for what in range(6):
-        damage = bytes((1, 0, 0, 0, 0, 120, what, 3, 1, 2, 3))
+    for choice in range(6):
+        damage = bytes((1, 0, 0, 0, 0, 120, choice, 3, 1, 2, 3))
         yield (
             bytes((0, 12)) + bytes((0, 0, 7)) * 2 + bytes((3,)) + appends * 3 + bytes((4,)) + damage
         )

@@ -26,7 +26,7 @@ MEMBERS: Final = (Member("n1", "h:1", True, "b1"), Member("n2", "h:2", False, "b
 def fuzz(data: bytes) -> None:
     """Choose a decoder by the first byte, and pass it the remaining bytes."""
     source = Source(data)
-    reader = source.pick((_entry, _head, _sent, _members, _base, _format, _command))
+    reader = source.pick((_entry, _head, _proposals, _members, _snapshot_meta, _format, _command))
     try:
         reader(source.rest())
     except CodecError:
@@ -47,7 +47,7 @@ def _head(data: bytes) -> None:
     assert split_entry(encode_entry(*head)) == head
 
 
-def _sent(data: bytes) -> None:
+def _proposals(data: bytes) -> None:
     origins, entry = log_entries.decode_proposals(b"\x11" + data)
     assert all(type(number) is int for origin in origins for number in origin)
     assert log_entries.decode_proposals(log_entries.proposals_command(origins, entry)) == (
@@ -62,7 +62,7 @@ def _members(data: bytes) -> None:
     assert log_entries.decode_members(log_entries.encode_members(members)) == members
 
 
-def _base(data: bytes) -> None:
+def _snapshot_meta(data: bytes) -> None:
     members, log_format = log_entries.decode_snapshot_meta(data)
     _check_members(members)
     again = log_entries.encode_snapshot_meta(members, log_format)
@@ -83,11 +83,11 @@ def _command(data: bytes) -> None:
     try:
         Applier(Machine(), 0, MEMBERS).apply(1, data or b"\1")
     except (ApplyError, PoisonEntryError) as error:
-        why = str(error)
+        reason = str(error)
     else:
         return
     # Only proposals (0x11) may fail when applied: their operations are validated before logging, and not again.
-    assert "cannot be applied" not in why or data[:1] == b"\x11"
+    assert "cannot be applied" not in reason or data[:1] == b"\x11"
 
 
 def seeds() -> Iterator[bytes]:
@@ -96,14 +96,14 @@ def seeds() -> Iterator[bytes]:
     entry = encode_entry(1_800_000_000_000, 2**63 + 1, [segment, segment])
     yield b"\0" + entry
     yield b"\1" + entry
-    sent = log_entries.proposals_command([(2**62, 1), (5, 2)], entry)
-    yield b"\2" + sent[1:]
+    proposals = log_entries.proposals_command([(2**62, 1), (5, 2)], entry)
+    yield b"\2" + proposals[1:]
     yield b"\3" + log_entries.encode_members(MEMBERS)
     yield b"\3" + log_entries.encode_members(MEMBERS[:1])
     yield b"\3" + log_entries.encode_members([MEMBERS[0]._replace(voter=1)])  # type: ignore[arg-type] # refused
     yield b"\4" + log_entries.encode_snapshot_meta(MEMBERS, 1)
     yield b"\4" + log_entries.encode_snapshot_meta(MEMBERS, 3)
     yield b"\5" + log_entries.format_command(2)[1:]
-    for command in (sent, log_entries.config_command(MEMBERS), b"\1",
+    for command in (proposals, log_entries.config_command(MEMBERS), b"\1",
                     log_entries.format_command(2)):  # fmt: skip
         yield b"\6" + command

@@ -44,14 +44,14 @@ RECORDS: Final = get_args(get_args(checks._EXPORT_CHUNK)[0])
 TAGS: Final = {shape: shape.__struct_config__.tag for shape in (*OPERATIONS, *RECORDS)}
 
 
-def made(type_: Any, source: Source) -> Any:
+def generate(type_: Any, source: Source) -> Any:
     """Generate a value of ``type_``."""
     if TAGS.get(type_) == KEY and type_ in RECORDS:
         name = source.pick(list(OUTCOMES))
-        answer = made(checks.type_of(OUTCOMES[name][0]), source)
+        answer = generate(checks.type_of(OUTCOMES[name][0]), source)
         return (TAGS[type_], "k1", b"m", source.pick(NUMBERS), 1, name, answer)
     if hasattr(type_, "__struct_config__"):
-        fields = [made(field.type, source) for field in msgspec.structs.fields(type_)]
+        fields = [generate(field.type, source) for field in msgspec.structs.fields(type_)]
         return (TAGS[type_], *fields) if type_ in TAGS else tuple(fields)
     origin = get_origin(type_)
     if origin in _MAKERS:
@@ -64,27 +64,27 @@ def _bounded(arguments: tuple[Any, ...], source: Source) -> int | str:
     if arguments[0] is str:
         return source.pick(["100/s", "7/m", "1/h"])
     number = source.pick(NUMBERS)
-    least, most = arguments[1].ge, arguments[1].le
-    return int(min(max(number, least), most))
+    minimum, maximum = arguments[1].ge, arguments[1].le
+    return int(min(max(number, minimum), maximum))
 
 
 def _tuple(arguments: tuple[Any, ...], source: Source) -> tuple[Any, ...]:
     if arguments[-1:] == (...,):
-        return tuple(made(arguments[0], source) for _ in range(source.below(4)))
-    return tuple(made(part, source) for part in arguments)
+        return tuple(generate(arguments[0], source) for _ in range(source.below(4)))
+    return tuple(generate(part, source) for part in arguments)
 
 
 def _record(source: Source) -> Any:
     if source.below(8) == 7:
         return source.pick((*NUMBERS, *TEXTS, (), (3, 1), (3, 1, ())))
-    return made(source.pick(RECORDS), source)
+    return generate(source.pick(RECORDS), source)
 
 
 _MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], Source], Any]]] = {
     Annotated: _bounded,
     Literal: lambda arguments, source: source.pick(arguments),
-    Union: lambda arguments, source: made(source.pick(arguments), source),
-    UnionType: lambda arguments, source: made(source.pick(arguments), source),
+    Union: lambda arguments, source: generate(source.pick(arguments), source),
+    UnionType: lambda arguments, source: generate(source.pick(arguments), source),
     tuple: _tuple,
 }
 _PLAIN: Final[dict[Any, Callable[[Source], Any]]] = {
@@ -122,11 +122,14 @@ def fuzz(data: bytes) -> None:
                 return
         else:
             some = range(1 + source.below(4))
-            operations = [made(source.pick(OPERATIONS), source) for _ in some]
-            taken = checked(encode_segment(operations))
-            if taken is None:
-                carried = [it[-1] if it[0] == op.UPLOADED else it for it in operations]
-                assert any(it[0] in (op.IMPORT, op.MOVE_PREFIX) for it in carried)
+            operations = [generate(source.pick(OPERATIONS), source) for _ in some]
+            accepted = checked(encode_segment(operations))
+            if accepted is None:
+                carried = [
+                    operation[-1] if operation[0] == op.UPLOADED else operation
+                    for operation in operations
+                ]
+                assert any(operation[0] in (op.IMPORT, op.MOVE_PREFIX) for operation in carried)
                 continue  # only imports and moves can contain malformed records
         _apply(machines, operations, source)
         if is_raw:
@@ -159,10 +162,10 @@ def _compare(machine: Machine, copy: Machine) -> None:
     assert copy.digest() == machine.digest()
     later_ms = machine.now_ms + 1_000_000
     claim = op.Claim(op.CLAIM, (), "w", ("/q", "a", "b"), 1, 9, True)
-    for one in (machine, copy):
-        one.apply(one.index + 1, later_ms, 7, [[op.Tick(), claim]])
+    for replica in (machine, copy):
+        replica.apply(replica.index + 1, later_ms, 7, [[op.Tick(), claim]])
     for query in QUERIES:
-        answers = [it.query(query, NOW_MS) for it in (machine, copy)]
+        answers = [replica.query(query, NOW_MS) for replica in (machine, copy)]
         if type(query) is queries.Queues:  # snapshots omit when tasks were last held back
             answers = [[row._replace(claimable_since=None) for row in rows] for rows in answers]
         assert answers[0] == answers[1]

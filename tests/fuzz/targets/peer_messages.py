@@ -26,7 +26,17 @@ SEGMENT: Final = encode_segment([put("a")])
 COMMAND: Final = proposals_command([(7, 1)], encode_entry(1_800_000_000_000, 5, [SEGMENT]))
 BLOBS: Final = (b"\1", COMMAND, SEGMENT, b"\x10\x92\1\x90", b"\x12\2", b"\xff", b"x" * 40)
 VALUES: Final = (None, True, -1, 0, 3, 2**64 - 1, "x", b"x", 1.5, (), (1, 2), (1, -2), {"a": 1})
-FACTS: Final = ("applied", "http", "text", "version", "clock", "held", "reads", "full", "other")
+STATUS_FIELDS: Final = (
+    "applied",
+    "http",
+    "text",
+    "version",
+    "clock",
+    "held",
+    "reads",
+    "full",
+    "other",
+)
 CHECKS: Final = messages._KINDS
 
 
@@ -60,7 +70,9 @@ async def _engine(source: Source) -> None:
     group.hold("n1", "n3")
     for _ in range(1 + source.below(6)):
         frame = (
-            source.blob(60) if source.below(4) == 3 else encode(made(source, node.engine.core.term))
+            source.blob(60)
+            if source.below(4) == 3
+            else encode(generate(source, node.engine.core.term))
         )
         before = (node.engine.core.term, node.commands)
         try:
@@ -75,13 +87,13 @@ async def _engine(source: Source) -> None:
         await group.settle()
         await group.pass_s(source.pick((0, 0, 0.1)))
     # Forged messages can show two leaders in one term, which rightly stops the node. Any other crash is a bug.
-    upset = [sentence for sentence in node.failures if "has failed:" in sentence]
-    assert not [sentence for sentence in upset if "TwoLeadersError" not in sentence], upset
+    crashes = [failure for failure in node.failures if "has failed:" in failure]
+    assert not [failure for failure in crashes if "TwoLeadersError" not in failure], crashes
     group.stop()
     await group.turn()
 
 
-def made(source: Source, term: int) -> Any:
+def generate(source: Source, term: int) -> Any:
     """Generate a well-typed message."""
     kind, checks = source.pick(list(CHECKS.values()))
     fields = [_field(source, check) for check in checks]
@@ -105,14 +117,14 @@ def _field(source: Source, check: Any) -> Any:
     if check is messages._is_numbers:
         return tuple(source.pick(NUMBERS) for _ in range(source.below(4)))
     assert check is messages._is_map, check
-    return {source.pick(FACTS): source.pick(VALUES) for _ in range(source.below(6))}
+    return {source.pick(STATUS_FIELDS): source.pick(VALUES) for _ in range(source.below(6))}
 
 
 def seeds() -> Iterator[bytes]:
     """Yield each kind of message, both for the codec and for an engine."""
     for number in range(len(CHECKS)):
         script = bytes((number, *(1, 0, 1, 1) * 8))
-        yield b"\0" + encode(made(Source(script), 1))
+        yield b"\0" + encode(generate(Source(script), 1))
         yield bytes((1, 0, 2, 0)) + script + bytes((0,)) + script
     yield b"\0" + msgpack.packb((17, {"clock": (1, 2.5, None), "x": [{}] * 3}))
     yield bytes((1, 1, 1, 3, 5)) + b"\x93\x01\x02\xc0"

@@ -23,13 +23,13 @@ def fuzz(data: bytes) -> None:
     source = Source(data)
     read, write = source.pick(READERS)
     try:
-        said = read(source.rest())
+        message = read(source.rest())
     except PeerError as error:
-        why = str(error)
+        reason = str(error)
     else:
-        assert read(write(said)) == said
+        assert read(write(message)) == message
         return
-    assert why
+    assert reason
 
 
 def seeds() -> Iterator[bytes]:
@@ -55,10 +55,10 @@ def seeds() -> Iterator[bytes]:
         join_messages.AdmitAccepted(),
     ):
         yield b"\1" + join_messages.encode(response)
-    said = Hello(
+    message = Hello(
         min_protocol=2, max_protocol=2, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
     )  # fmt: skip
-    yield b"\2" + handshake.pack(said)
+    yield b"\2" + handshake.pack(message)
     yield b"\3" + handshake.pack(
         HelloAccepted(protocol=2, cluster_id="c1", node_id="n2", data_dir_id="b2")
     )

@@ -48,7 +48,7 @@ class Host:
         self.error_log: list[str] = []
         self.shards: ShardGate | None = None
         self.identified_as = ""
-        self.has_left = False
+        self.is_closed = False
 
     def identity(self) -> PeerIdentity:
         return ME
@@ -90,7 +90,7 @@ class Host:
         self.identified_as = hello.node_id
 
     def on_closed(self, connection: InboundConnection) -> None:
-        self.has_left = True
+        self.is_closed = True
 
     def log_refusal(self, peer: str, reason: str) -> None:
         self.error_log.append(reason)
@@ -103,16 +103,16 @@ def fuzz(data: bytes) -> None:
     if side == 2:
         _frames(source)
     else:
-        asyncio.run((_accepted, _dialled)[side](source))
+        asyncio.run((_inbound, _outbound)[side](source))
 
 
-def _read(limit: int, pieces: list[bytes]) -> tuple[list[bytes], bool]:
+def _read(limit: int, chunks: list[bytes]) -> tuple[list[bytes], bool]:
     reader = FrameReader(limit)
     frames: list[bytes] = []
     try:
-        for piece in pieces:
-            frames += reader.feed(piece)
-            assert len(reader._buffer) <= LENGTH_BYTES + limit + len(piece)
+        for chunk in chunks:
+            frames += reader.feed(chunk)
+            assert len(reader._buffer) <= LENGTH_BYTES + limit + len(chunk)
     except PeerError:
         return frames, False
     return frames, True
@@ -120,35 +120,35 @@ def _read(limit: int, pieces: list[bytes]) -> tuple[list[bytes], bool]:
 
 def _frames(source: Source) -> None:
     limit = source.pick(LIMITS)
-    pieces = source.pieces(stream := source.rest())
-    whole, is_good = _read(limit, [stream])
-    cut, is_cut_good = _read(limit, pieces)
-    assert (cut, is_cut_good) == (whole, is_good) or not is_good
-    assert cut[: len(whole)] == whole[: len(cut)]
-    said = b"".join(frame_header(frame) + frame for frame in whole)
-    assert stream.startswith(said)
+    chunks = source.chunks(stream := source.rest())
+    whole, is_valid = _read(limit, [stream])
+    chunked, is_chunked_valid = _read(limit, chunks)
+    assert (chunked, is_chunked_valid) == (whole, is_valid) or not is_valid
+    assert chunked[: len(whole)] == whole[: len(chunked)]
+    sent = b"".join(frame_header(frame) + frame for frame in whole)
+    assert stream.startswith(sent)
 
 
-async def _accepted(source: Source) -> None:
+async def _inbound(source: Source) -> None:
     host = Host()
     connection = InboundConnection(host)
     transport = FakeTransport(connection)
-    for piece in _stream(source):
+    for chunk in _stream(source):
         if transport.is_closing():
             break
-        connection.data_received(piece)
+        connection.data_received(chunk)
         limit = MAX_FRAME_BYTES if host.identified_as else 1 << 20
-        assert len(connection._reader._buffer) <= limit + LENGTH_BYTES + len(piece)
+        assert len(connection._reader._buffer) <= limit + LENGTH_BYTES + len(chunk)
     for _ in range(3):
         await asyncio.sleep(0)
     assert bool(host.error_log) <= transport.is_closing(), "it logs a refusal but stays open"
     transport.lose()
-    assert host.has_left
+    assert host.is_closed
 
 
 def _stream(source: Source) -> list[bytes]:
     """Return the chunks of a stream: usually a valid or nearly valid hello, followed by arbitrary bytes."""
-    said = b""
+    sent = b""
     if source.below(4):
         hello = Hello(
             min_protocol=source.pick((2, 2, 1, 0, 3, -(2**63))),
@@ -165,12 +165,12 @@ def _stream(source: Source) -> list[bytes]:
         if source.below(4) == 0:
             at = source.below(len(frame))
             frame = frame[:at] + source.take(1) + frame[at + source.below(2) :]
-        said = frame_header(frame) + frame if frame else b""
-    return source.pieces(said + source.rest())
+        sent = frame_header(frame) + frame if frame else b""
+    return source.chunks(sent + source.rest())
 
 
-async def _dialled(source: Source) -> None:
-    told: list[HelloAccepted] = []
+async def _outbound(source: Source) -> None:
+    acceptances: list[HelloAccepted] = []
     hello = Hello(
         min_protocol=2,
         max_protocol=2,
@@ -182,22 +182,24 @@ async def _dialled(source: Source) -> None:
 
     class AnyPeer(HelloReplyCheck):
         def check_acceptance(self, accepted: HelloAccepted, *_: Any, **__: Any) -> None:
-            told.append(accepted)
+            acceptances.append(accepted)
 
     check = AnyPeer(Host.address, hello, Host().trust, lambda _: "")
     connection = OutboundConnection(hello, check, source.pick((b"", SECRET)))
     transport = FakeTransport(connection)
-    for piece in source.pieces(source.rest()):
+    for chunk in source.chunks(source.rest()):
         if transport.is_closing():
             break
-        connection.data_received(piece)
-        assert len(connection._reader._buffer) <= (1 << 20) + LENGTH_BYTES + len(piece)
+        connection.data_received(chunk)
+        assert len(connection._reader._buffer) <= (1 << 20) + LENGTH_BYTES + len(chunk)
     transport.lose()
     assert connection.ready.done()
     assert connection.response.done()
     assert isinstance(connection.ready.exception() or PeerError(), PeerError)
     assert isinstance(connection.response.exception() or PeerError(), PeerError)
-    assert connection.response.exception() or told, "accepted a response from an unidentified peer"
+    assert connection.response.exception() or acceptances, (
+        "accepted a response from an unidentified peer"
+    )
 
 
 def seeds() -> Iterator[bytes]:
@@ -212,12 +214,12 @@ def seeds() -> Iterator[bytes]:
     yield bytes((0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 1)) + frame_header(b"x" * 32) + b"x" * 32 + frames
     yield bytes((0, 0)) + b"GET / HTTP/1.1\r\n\r\n"
     yield bytes((0, 0)) + frame_header(b"\x80") + b"\x80"
-    for said in (
+    for sent in (
         HelloAccepted(protocol=2, cluster_id="c1", node_id="n2", data_dir_id="b2"),
         HelloRefused(why="no", is_final=True),
         HelloRefused(why="no", is_final=True, is_rolled_back=True),
     ):
-        frame = pack(said)
+        frame = pack(sent)
         yield b"\1\0" + frame_header(frame) + frame + frame_header(b"answer") + b"answer"
     frame = pack(HelloChallenge(nonce=b"1"))
     yield b"\1\1" + frame_header(frame) + frame + frame_header(b"x" * 32) + b"x" * 32

@@ -9,7 +9,7 @@ from typing import Final
 from raftq_cluster.backends.raft.storage import snapshots
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotInfo, SnapshotStore
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/snapshots")
@@ -18,7 +18,7 @@ PATH: Final = DIRECTORY / snapshots._file_name(INFO)
 NUMBERS: Final = (0, 1, 2, 7, 2**20, 2**20 + 1, 2**31, 2**32 - 1)
 
 
-def written(chunks: list[bytes], config: bytes) -> bytes:
+def file_bytes(chunks: list[bytes], config: bytes) -> bytes:
     """The bytes of a snapshot."""
     disk = VirtualDisk()
     disk.make_directory(DIRECTORY)
@@ -50,10 +50,10 @@ def fuzz(data: bytes) -> None:
         return
     chunks = [source.blob(200) or b"c" for _ in range(source.below(5))]
     config = source.blob(20)
-    genuine = written(chunks, config)
-    assert read(genuine) == (config, chunks)
-    content = damaged(source, genuine)
-    assert read(content) == ((config, chunks) if content == genuine else None)
+    original = file_bytes(chunks, config)
+    assert read(original) == (config, chunks)
+    content = corrupt(source, original)
+    assert read(content) == ((config, chunks) if content == original else None)
 
 
 def _crafted(source: Source) -> None:
@@ -71,17 +71,17 @@ def _crafted(source: Source) -> None:
         digest.update(frame)
         body += frame + chunk
     end = len(body) if source.below(3) else source.pick((*NUMBERS, 2**64 - 1))
-    told = count if source.below(3) else source.pick((*NUMBERS, 2**64 - 1))
-    trailer = snapshots._TRAILER.pack(b"RAFTQEND", told, end, 0, digest.digest())
+    declared_count = count if source.below(3) else source.pick((*NUMBERS, 2**64 - 1))
+    trailer = snapshots._TRAILER.pack(b"RAFTQEND", declared_count, end, 0, digest.digest())
     trailer += zlib.crc32(trailer).to_bytes(4, "little")
     found = read(body + snapshots._FRAME.pack(0, source.below(2)) + trailer)
     if found is not None:
         assert found[0] == config
-        assert written(found[1], config) == body + bytes(8) + trailer
+        assert file_bytes(found[1], config) == body + bytes(8) + trailer
 
 
 def seeds() -> Iterator[bytes]:
     """Yield a snapshot with each kind of corruption, and a crafted snapshot."""
-    for what in range(6):
-        yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 1, 90, 0, 0, 60, what, 5, 1, 1))
+    for choice in range(6):
+        yield bytes((0, 2, 3, 65, 66, 67, 2, 70, 71, 1, 90, 0, 0, 60, choice, 5, 1, 1))
     yield bytes((2, 2, 1, 1, 1, 0, 2, 3, 65, 66, 67, 1, 1, 70, 1, 1, 1, 0))

@@ -18,7 +18,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.state import MachineError
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.snapshot_pair import DIRECTORY, MEMBERS, TERM, Follower
 
@@ -80,20 +80,20 @@ def file_of(chunks: list[bytes], config: bytes) -> bytes:
     return disk.content(disk.paths()[0])
 
 
-def changed(source: Source) -> list[bytes]:
+def mutated_chunks(source: Source) -> list[bytes]:
     """Return the chunks of a snapshot in which some records are modified, duplicated or deleted."""
     records: list[Any] = [list(record) for record in RECORDS]
     for _ in range(source.below(4)):
         at = source.below(len(records))
-        what = source.below(8)
-        if what == 6:
+        choice = source.below(8)
+        if choice == 6:
             records.insert(at, records[source.below(len(records))])
-        elif what == 7:
+        elif choice == 7:
             del records[at : at + 1]
             if not records:
                 break
         else:
-            _put(source, records[at])
+            _replace_field(source, records[at])
     step = 1 + source.below(20)
     chunks = [encode_chunk(records[start : start + step]) for start in range(0, len(records), step)]
     if source.below(8) == 7:
@@ -101,7 +101,7 @@ def changed(source: Source) -> list[bytes]:
     return chunks
 
 
-def _put(source: Source, record: list[Any]) -> None:
+def _replace_field(source: Source, record: list[Any]) -> None:
     place = source.below(len(record) + 1)
     value = source.pick(VALUES)
     if place == len(record):
@@ -109,7 +109,7 @@ def _put(source: Source, record: list[Any]) -> None:
     elif type(record[place]) in (tuple, list) and source.below(3):
         record[place] = list(record[place])
         if record[place]:
-            _put(source, record[place])
+            _replace_field(source, record[place])
     else:
         record[place] = value
 
@@ -120,22 +120,22 @@ def fuzz(data: bytes) -> None:
 
 
 async def _install(source: Source) -> None:
-    chunks, config = changed(source), encode_snapshot_meta(MEMBERS, 1)
+    chunks, config = mutated_chunks(source), encode_snapshot_meta(MEMBERS, 1)
     if source.below(8) == 7:
         config = source.blob(30)
-    genuine = raw = file_of(chunks, config)
+    original = raw = file_of(chunks, config)
     if source.below(3) == 2:
-        raw = damaged(source, raw)
+        raw = corrupt(source, raw)
     follower = Follower(VirtualDisk())
     before, names = follower.applier.machine.digest(), follower.names()
     await _send(source, follower, raw)
     is_installed = follower.commit == INDEX
-    assert not [sentence for sentence in follower.failures if "cannot be read" not in sentence], (
+    assert not [failure for failure in follower.failures if "cannot be read" not in failure], (
         follower.failures
     )
     machine = _restored(chunks)
     if is_installed:
-        assert raw == genuine
+        assert raw == original
         assert machine is not None
         assert follower.applier.machine.digest() == machine.digest()
         if len({task.seq for task in machine.tasks.values()}) < len(machine.tasks):

@@ -17,7 +17,7 @@ from raftq_cluster.dialects.sqs.actions import ACTIONS, parse
 from raftq_cluster.dialects.sqs.calls import Call, Shared
 from raftq_cluster.dialects.sqs.errors import SqsError, error_of
 from raftq_cluster.service.refusals import Refusal
-from tests.fuzz.served import Served, served
+from tests.fuzz.served import FuzzedNode, served
 from tests.fuzz.source import Source
 from tests.support.protocols.sqs_peer import form_of
 
@@ -70,7 +70,7 @@ _MAX_REQUESTS: Final = 12
 class _Client:
     """A client of one node, in one protocol."""
 
-    def __init__(self, node: Served, *, is_query: bool) -> None:
+    def __init__(self, node: FuzzedNode, *, is_query: bool) -> None:
         self._call = Call(Shared(), node.service, "", "fuzz", "http://n", "r", is_small=True)
         self._is_query = is_query
         self._handle = "none"
@@ -126,12 +126,15 @@ async def _bytes(source: Source) -> None:
 
 
 async def _generated(source: Source) -> None:
-    async with served() as one, served() as other:
-        in_json, as_form = _Client(one, is_query=False), _Client(other, is_query=True)
-        await in_json.prepare()
-        await as_form.prepare()
+    async with served() as json_node, served() as form_node:
+        json_client, form_client = (
+            _Client(json_node, is_query=False),
+            _Client(form_node, is_query=True),
+        )
+        await json_client.prepare()
+        await form_client.prepare()
         for _ in range(_MAX_REQUESTS):
-            if source.is_over:
+            if source.is_exhausted:
                 return
             action = source.pick(NAMES)
             names = [
@@ -142,7 +145,9 @@ async def _generated(source: Source) -> None:
             request = {name: source.pick(_VALUES[name]) for name in names}
             if action == "CreateQueue":
                 request.pop("Tags", None)  # only the query protocol has this spelling
-            assert await in_json.ask(action, request) == await as_form.ask(action, request), (
+            assert await json_client.ask(action, request) == await form_client.ask(
+                action, request
+            ), (
                 action,
                 request,
             )

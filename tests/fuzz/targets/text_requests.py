@@ -10,12 +10,12 @@ from tests.support.protocols.text_model import Reading
 MAX_BODIES: Final = (120, 16, 1, 5_000)
 
 
-def read(pieces: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]:
+def read(chunks: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]:
     """Parse chunks. Return the requests, with error messages blanked, and the parser's ``sends_nul_after_ack``."""
     parser = RequestParser(max_body_bytes)
     requests: list[Request] = []
-    for piece in pieces:
-        requests += parser.feed(piece)
+    for chunk in chunks:
+        requests += parser.feed(chunk)
         assert parser.held_bytes <= 2 * max_body_bytes + MAX_LINE_BYTES
     shown = [(*request[:3], b"") if request[0] == BROKEN else request for request in requests]
     return shown, parser.sends_nul_after_ack
@@ -25,9 +25,9 @@ def fuzz(data: bytes) -> None:
     """Check that parsing the input whole, in chunks and byte by byte gives the same requests as the model."""
     source = Source(data)
     max_body_bytes = source.pick(MAX_BODIES)
-    pieces = source.pieces(stream := source.rest())
+    chunks = source.chunks(stream := source.rest())
     whole = read([stream], max_body_bytes)
-    assert read(pieces, max_body_bytes) == whole
+    assert read(chunks, max_body_bytes) == whole
     assert read([bytes([byte]) for byte in stream], max_body_bytes) == whole
     model = Reading(stream, max_body_bytes)
     assert whole == (model.requests, model.sends_nul_after_ack)

@@ -18,37 +18,37 @@ LIMITS: Final = Limits(
 
 def fuzz(data: bytes) -> None:
     """Send ``data`` in chunks, disconnect, and check the replies."""
-    asyncio.run(_talk(Source(data)))
+    asyncio.run(_run_session(Source(data)))
 
 
-async def _talk(source: Source) -> None:
-    pieces = source.pieces(stream := source.rest())
+async def _run_session(source: Source) -> None:
+    chunks = source.chunks(stream := source.rest())
     async with served(LIMITS) as node:
         connection, transport = node.text()
-        for piece in pieces:
+        for chunk in chunks:
             if transport.is_closing():
                 break
-            connection.data_received(piece)
+            connection.data_received(chunk)
             await settle(transport)
-        said = transport.said
+        output = transport.said
         if not transport.is_closing():
             transport.lose()
-    replies = replies_of(said)
+    replies = replies_of(output)
     for reply in replies:
         assert (reply.word, reply.text) != ("fail", "internal"), reply
         assert not reply.text.startswith("internal"), reply
-    _match(stream, replies)
+    _check_request_ids(stream, replies)
 
 
-def replies_of(said: bytes) -> list[Reply]:
+def replies_of(output: bytes) -> list[Reply]:
     """Parse a server's output, and assert that no reply is truncated."""
     parser = ReplyParser()
-    replies = parser.feed(said)
+    replies = parser.feed(output)
     assert parser._buffered_bytes == 0, "half a reply"
     return replies
 
 
-def _match(stream: bytes, replies: list[Reply]) -> None:
+def _check_request_ids(stream: bytes, replies: list[Reply]) -> None:
     """Check that each request has at most one reply, and that no reply has an unknown request id."""
     requests = RequestParser(LIMITS.max_body_bytes).feed(stream)
     asked = sorted(CONNECTION_RID if rid == b"-" else int(rid) for _, rid, _, _ in requests)

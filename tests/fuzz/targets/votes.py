@@ -13,7 +13,7 @@ from raftq_cluster.backends.raft.storage import hard_state
 from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.hard_state import HardStateFile
 from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
-from tests.fuzz.source import Source, damaged
+from tests.fuzz.source import Source, corrupt
 from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/node")
@@ -28,7 +28,7 @@ def fuzz(data: bytes) -> None:
     source = Source(data)
     disk = VirtualDisk()
     disk.make_directory(DIRECTORY)
-    (_votes, _votes, _crafted, _witness)[source.below(4)](source, disk)
+    (_votes, _votes, _crafted, _positions)[source.below(4)](source, disk)
 
 
 def _opened(disk: VirtualDisk) -> HardStateFile:
@@ -36,15 +36,15 @@ def _opened(disk: VirtualDisk) -> HardStateFile:
 
 
 def _votes(source: Source, disk: VirtualDisk) -> None:
-    kept = HardStateFile.create(disk, DIRECTORY, IDENTITY, count(1).__next__)
+    stored = HardStateFile.create(disk, DIRECTORY, IDENTITY, count(1).__next__)
     for _ in range(source.below(5)):
-        kept.set(kept.term + source.below(3), source.pick(NAMES))
-        if (file := kept.begin_sync()) is not None:
+        stored.set(stored.term + source.below(3), source.pick(NAMES))
+        if (file := stored.begin_sync()) is not None:
             file.sync_data()
-        kept.end_sync()
-    last = (kept.term, kept.voted_for)
+        stored.end_sync()
+    last = (stored.term, stored.voted_for)
     written = disk.content(VOTES)
-    disk.replace(VOTES, damaged(source, written))
+    disk.replace(VOTES, corrupt(source, written))
     try:
         found = _opened(disk)
     except CorruptError:
@@ -79,21 +79,21 @@ def _crafted(source: Source, disk: VirtualDisk) -> None:
     assert len((found.voted_for or "").encode()) <= hard_state.MAX_NAME_BYTES
 
 
-def _witness(source: Source, disk: VirtualDisk) -> None:
-    kept = PeerPositionsFile.open(disk, DIRECTORY)
-    told: list[dict[str, tuple[int, int]]] = [{}]
-    told += [{f"b{source.below(3)}": (source.below(99), number)} for number in range(4)]
+def _positions(source: Source, disk: VirtualDisk) -> None:
+    stored = PeerPositionsFile.open(disk, DIRECTORY)
+    states: list[dict[str, tuple[int, int]]] = [{}]
+    states += [{f"b{source.below(3)}": (source.below(99), number)} for number in range(4)]
     count = 1 + source.below(4)
-    for state in told[1 : 1 + count]:
-        kept.write(state)
-    disk.replace(POSITIONS, damaged(source, disk.content(POSITIONS)))
+    for state in states[1 : 1 + count]:
+        stored.write(state)
+    disk.replace(POSITIONS, corrupt(source, disk.content(POSITIONS)))
     found = PeerPositionsFile.open(disk, DIRECTORY)
-    assert found.positions in told[: 1 + count]
+    assert found.positions in states[: 1 + count]
 
 
 def seeds() -> Iterator[bytes]:
     """Yield both files with each kind of corruption, and a crafted vote file."""
     for mode in (0, 3):
-        for what in range(6):
-            yield bytes((mode, 3, 1, 1, 2, 2, 1, 3, 0, 0, 40, what, 2, 1, 9, 9))
+        for choice in range(6):
+            yield bytes((mode, 3, 1, 1, 2, 2, 1, 3, 0, 0, 40, choice, 2, 1, 9, 9))
     yield bytes((2, *((1, 0, 0, 1, 2, 3, 2, 0x6E, 0x31) * 4)))

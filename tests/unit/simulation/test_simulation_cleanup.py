@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.simulation.clock import ProcessClock
 from tests.simulation.process import ProcessLoop
-from tests.simulation.simulation import undisturbed
+from tests.simulation.simulation import simulation_environment
 from tests.simulation.world import World
 
 
@@ -20,7 +20,7 @@ def test_run_end_cancels_pending_work_of_all_processes() -> None:
         finally:
             ended.append(name)
 
-    with undisturbed():
+    with simulation_environment():
         world = World("")
         loops = [ProcessLoop(world, ProcessClock(world), name, complaints.append) for name in "ab"]
         for loop in loops:

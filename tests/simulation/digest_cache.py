@@ -8,7 +8,7 @@ from typing import Any
 from raftq_cluster.core.snapshots.digest import canonical_bytes
 
 
-class Packing:
+class DigestCache:
     """``pack`` is a memoized ``canonical_bytes``, with identical output."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ import structlog
 from tests.fuzz.corpus import target
 
 # This variable names a script that runs this program, which libFuzzer's merge needs for its subprocesses.
-AGAIN: Final = "RAFTQ_FUZZ_AGAIN"
+LAUNCHER_VARIABLE: Final = "RAFTQ_FUZZ_AGAIN"
 
 
 def main() -> None:
@@ -25,8 +25,8 @@ def main() -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     with atheris.instrument_imports(include=["raftq", "raftq_cluster"]):
         module = target(name)
-    again = os.environ.get(AGAIN, name)
-    atheris.Setup([again, *flags], module.fuzz)
+    launcher = os.environ.get(LAUNCHER_VARIABLE, name)
+    atheris.Setup([launcher, *flags], module.fuzz)
     atheris.Fuzz()
 
 

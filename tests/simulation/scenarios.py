@@ -27,18 +27,18 @@ from tests.simulation import cluster
 from tests.simulation.backlog import Backlog, Shape
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults.clock import HOURS_MS, start_with_clock
-from tests.simulation.faults.disk import few_descriptors
+from tests.simulation.faults.disk import exhaust_descriptors
 from tests.simulation.faults.store import full_store
-from tests.simulation.gateway import told_of
+from tests.simulation.gateway import response_of
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
-from tests.simulation.simulation import Simulation, undisturbed
+from tests.simulation.simulation import Simulation, simulation_environment
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, target
 from tests.workloads.drivers import Response
 from tests.workloads.roles import LIMITED
 
-STRIKE_S: Final = 2.0
+INJECT_AT_S: Final = 2.0
 _WORK: Final = (0, 1, 4, 5)  # two producers and two workers
 _CONFIGURER: Final = 12
 DUE_TOGETHER: Final = 60
@@ -46,10 +46,10 @@ WORKERS: Final = 60
 
 
 def _run(inject: Callable[[Simulation], None], clients: tuple[int, ...] = _WORK) -> str:
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=clients))
-        simulation.world.after_s(STRIKE_S, lambda: inject(simulation))
-        return " ".join(simulation.run().broken)
+        simulation.world.after_s(INJECT_AT_S, lambda: inject(simulation))
+        return " ".join(simulation.run().violations)
 
 
 def tasks_wait_for_others() -> str:
@@ -74,9 +74,11 @@ def the_store_is_full() -> str:
 
 def backlog(shape: Shape, **compaction_limits: int) -> str:
     """A backlog fills the disks of a cluster that has no other clients."""
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, len(shape.free_bytes), 2.0, faults=(), clients=()))
-        simulation.cluster.bounds = simulation.cluster.bounds._replace(**compaction_limits)
+        simulation.cluster.compaction_limits = simulation.cluster.compaction_limits._replace(
+            **compaction_limits
+        )
         simulation.cluster.spill_limits = SpillLimits(young_bytes=16 << 10, batch_bytes=8 << 10)
         simulation.begin()
         simulation.until(2.0)
@@ -126,8 +128,8 @@ def no_file_can_be_opened() -> str:
 
     def inject(simulation: Simulation) -> None:
         context, node = simulation.context, simulation.cluster.nodes["n1"]
-        context.take_aim(node)
-        few_descriptors(context, Random(1))
+        context.set_victim(node)
+        exhaust_descriptors(context, Random(1))
         node.take_snapshot()
 
     return _run(inject)
@@ -135,17 +137,17 @@ def no_file_can_be_opened() -> str:
 
 def many_tasks_are_due_together() -> str:
     """More tasks are due at once than one log entry can make ready. All must become ready without more requests."""
-    return _delay(DUE_TOGETHER, lambda _node: None)
+    return _check_delayed_tasks(DUE_TOGETHER, lambda _node: None)
 
 
 def a_clock_is_wrong_at_start() -> str:
     """A node restarts with its clock hours behind. A task with a delay of 0.5 s must still become ready on time."""
-    return _delay(1, lambda node: start_with_clock(node, -HOURS_MS))
+    return _check_delayed_tasks(1, lambda node: start_with_clock(node, -HOURS_MS))
 
 
-def _delay(count: int, disturb: Callable[[SimNode], None]) -> str:
+def _check_delayed_tasks(count: int, disturb: Callable[[SimNode], None]) -> str:
     """Call ``disturb`` on a single node, insert ``count`` delayed tasks, and check that they become ready."""
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, 1, 9.0, faults=(), clients=()))
         gateway, world = simulation.gateway, simulation.world
         node = simulation.cluster.nodes["n1"]
@@ -166,16 +168,16 @@ def _delay(count: int, disturb: Callable[[SimNode], None]) -> str:
     return "" if ready == count else f"of {count} tasks that are due {ready} have arrived"
 
 
-def workers_wait_and_leave() -> str:
+def workers_disconnect_during_handoff() -> str:
     """Each worker long-polls its own queue. Half of the workers disconnect just as their task arrives."""
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
         gateway, world = simulation.gateway, simulation.world
         nodes = list(simulation.cluster.nodes.values())
         response: dict[str, list[str]] = {}
         simulation.begin()
 
-        def meet(number: int) -> None:
+        def start_worker(number: int) -> None:
             name, node = f"w{number}", nodes[number % 3]
             key = name if number % 5 else ""
             claim = Claim(CLAIM, op.RequestHeader(key, b""), name, (f"/{name}",), 60_000, 1, False)
@@ -183,13 +185,13 @@ def workers_wait_and_leave() -> str:
             insert = wire.Insert(queue=f"/{name}", id=name, delay_ms=delay_ms)
 
             def wait() -> None:
-                def note(_index: int, outcomes: Any) -> None:
+                def record(_index: int, outcomes: Any) -> None:
                     response[name] = [row.id for row in outcomes[0].tasks]
 
-                give_up = node.service.claim(claim, 2_000, note)
+                cancel = node.service.claim(claim, 2_000, record)
                 if number % 2:
-                    leaves_s = 0.1 + 0.0002 * number
-                    world.after_s(leaves_s, lambda: node.process.deliver(give_up))
+                    disconnect_s = 0.1 + 0.0002 * number
+                    world.after_s(disconnect_s, lambda: node.process.deliver(cancel))
 
             node.process.deliver(wait)
             request = wire.ModifyRequest(inserts=[insert])
@@ -198,53 +200,55 @@ def workers_wait_and_leave() -> str:
                 lambda service: requests.modify_of(service, request))))  # fmt: skip
 
         for number in range(WORKERS):
-            world.after_s(2.0 + 0.01 * number, partial(meet, number))
+            world.after_s(2.0 + 0.01 * number, partial(start_worker, number))
         simulation.until(4.5)
         tasks = nodes[0].running.applier.machine.tasks
     held = {name for name, task in tasks.items() if task.work.claimant}
-    has = {name for name, ids in response.items() if ids == [name]}
-    stay = {f"w{number}" for number in range(0, WORKERS, 2)}
-    if held != has:
-        return f"clients that are gone hold the tasks {sorted(held - has)}"
+    received = {name for name, ids in response.items() if ids == [name]}
+    connected = {f"w{number}" for number in range(0, WORKERS, 2)}
+    if held != received:
+        return f"clients that are gone hold the tasks {sorted(held - received)}"
     return (
-        "" if has >= stay else f"these workers wait although there is a task: {sorted(stay - has)}"
+        ""
+        if received >= connected
+        else f"these workers wait although there is a task: {sorted(connected - received)}"
     )
 
 
-def workers_ask_again_while_their_task_comes() -> str:
+def workers_retry_during_handoff() -> str:
     """Each worker disconnects just as its task arrives, and retries its claim with the same idempotency key."""
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
         gateway, world = simulation.gateway, simulation.world
         nodes = list(simulation.cluster.nodes.values())
         response: dict[str, int] = {}
         simulation.begin()
 
-        def note(_index: int, outcomes: Any) -> None:
+        def record(_index: int, outcomes: Any) -> None:
             response.update({row.id: row.version for row in outcomes[0].tasks})
 
-        def meet(number: int) -> None:
+        def start_worker(number: int) -> None:
             name = f"w{number}"
             claim = Claim(CLAIM, op.RequestHeader(name, b""), name, (f"/{name}",), 60_000, 1, False)
             insert = wire.ModifyRequest(inserts=[wire.Insert(queue=f"/{name}", id=name)])
             first, second, third = (nodes[number // 3**place % 3] for place in range(3))
-            leaves_s = 0.1 + 0.0001 * number
+            disconnect_s = 0.1 + 0.0001 * number
 
             def wait() -> None:
-                give_up = first.service.claim(claim, 2_000, note)
-                world.after_s(leaves_s, lambda: first.process.deliver(give_up))
+                cancel = first.service.claim(claim, 2_000, record)
+                world.after_s(disconnect_s, lambda: first.process.deliver(cancel))
 
             def wait_again() -> None:
-                second.service.claim(claim, 2_000, note)
+                second.service.claim(claim, 2_000, record)
 
             first.process.deliver(wait)
-            again_s = leaves_s + 0.0003 * (number % 5)
+            again_s = disconnect_s + 0.0003 * (number % 5)
             world.after_s(again_s, lambda: second.process.deliver(wait_again))
             world.after_s(0.1, lambda: gateway.process.spawn(lambda: gateway.submit(
                 third.name, lambda service: requests.modify_of(service, insert))))  # fmt: skip
 
         for number in range(WORKERS):
-            world.after_s(2.0 + 0.01 * number, partial(meet, number))
+            world.after_s(2.0 + 0.01 * number, partial(start_worker, number))
         simulation.until(4.5)
         tasks = nodes[0].running.applier.machine.tasks
     lost = [name for name, task in tasks.items() if response.get(name) != task.version]
@@ -253,14 +257,14 @@ def workers_ask_again_while_their_task_comes() -> str:
 
 def many_workers_wait() -> str:
     """Workers long-poll a follower while the leader restarts. They must then receive tasks in FIFO order."""
-    got: list[tuple[str, int]] = []  # the worker, and the log index
+    received: list[tuple[str, int]] = []  # the worker, and the log index
 
-    def note(index: int, outcomes: Any) -> None:
-        got.extend((row.claimant, index) for row in outcomes[0].tasks)
+    def record(index: int, outcomes: Any) -> None:
+        received.extend((row.claimant, index) for row in outcomes[0].tasks)
 
     def wait(node: SimNode) -> None:
         for number in range(WORKERS):
-            node.service.claim(claim("/a", claimant=f"w{number}"), 60_000, note)
+            node.service.claim(claim("/a", claimant=f"w{number}"), 60_000, record)
 
     async def produce(simulation: Simulation, ask: Callable[..., Any]) -> str:
         nodes = list(simulation.cluster.nodes.values())
@@ -278,32 +282,32 @@ def many_workers_wait() -> str:
                 await ask(modify(inserts=[op.Insert("/a", f"t{number}", op.DELAY, delay_ms)]))
                 inserted.append(nodes[0].running.applier.index)
                 await asyncio.sleep(0.2)
-        if [name for name, _ in got] != ["w0", "w1", "w2", "w3"]:
-            return f"the workers were not served in the order of their coming: {got}"
-        if [index for _, index in got[:3]] != inserted[:3]:
-            return f"tasks of the entries {inserted} were claimed by later ones: {got}"
+        if [name for name, _ in received] != ["w0", "w1", "w2", "w3"]:
+            return f"the workers were not served in the order of their coming: {received}"
+        if [index for _, index in received[:3]] != inserted[:3]:
+            return f"tasks of the entries {inserted} were claimed by later ones: {received}"
         is_cheap = claims.call_count == len(inserted) * len(nodes)
         return (
             "" if is_cheap else f"the nodes have applied {claims.call_count} claims for four tasks"
         )
 
-    return _asks(produce, 9.0)
+    return _run_client(produce, 9.0)
 
 
-def a_greedy_token_waits_and_ends() -> str:
+def a_greedy_token_is_revoked() -> str:
     """One token opens as many long polls as it can, and is revoked. Another token's long poll must get the task."""
-    got: list[str] = []
+    received: list[str] = []
 
     def wait(node: SimNode) -> None:
         node.service.quotas.waiters.total = WORKERS
         waits = AuthorizedWaits(node.service)
         for token in ["greedy"] * WORKERS + ["modest"]:
-            waits.begin(token, token, claim("/a", claimant=token), 60_000, note)
+            waits.begin(token, token, claim("/a", claimant=token), 60_000, record)
         ended = Refused("unauthenticated", "the token has ended")
         waits.recheck(lambda digest, _claim: ended if digest == "greedy" else None)
 
-    def note(_index: int, outcomes: Any) -> None:
-        got.extend(row.claimant for row in getattr(outcomes[0], "tasks", ()))
+    def record(_index: int, outcomes: Any) -> None:
+        received.extend(row.claimant for row in getattr(outcomes[0], "tasks", ()))
 
     async def produce(simulation: Simulation, ask: Callable[..., Any]) -> str:
         node = simulation.cluster.nodes["n2"]
@@ -311,14 +315,14 @@ def a_greedy_token_waits_and_ends() -> str:
         await asyncio.sleep(0.5)
         await ask(modify(inserts=[op.Insert("/a", "t")]))
         await asyncio.sleep(0.5)
-        return "" if got == ["modest"] else f"the task went to the tokens {got}"
+        return "" if received == ["modest"] else f"the task went to the tokens {received}"
 
-    return _asks(produce, 5.0)
+    return _run_client(produce, 5.0)
 
 
 def two_tokens_use_the_same_key() -> str:
     """Two clients with a token each use one idempotency key, and both repeat their requests at other nodes."""
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
         gateway, answers = simulation.gateway, list[Response]()
         simulation.begin()
@@ -331,7 +335,7 @@ def two_tokens_use_the_same_key() -> str:
                 service = AuthorizedService(node.service, Principal(token, (("/a", INSERT),)))
                 operation = requests.modify_of(service, request)
                 service.submit(
-                    [operation], lambda index, response: reply(told_of(index, response[0]))
+                    [operation], lambda index, response: reply(response_of(index, response[0]))
                 )
 
             answers.append(await gateway.ask(name, begin))
@@ -348,16 +352,16 @@ def two_tokens_use_the_same_key() -> str:
     return "" if inserted == [["a"], ["b"]] * 2 else f"the answers have the tasks {inserted}"
 
 
-def _asks(
+def _run_client(
     act: Callable[[Simulation, Callable[..., Any]], Any], seconds: float, nodes: int = 3
 ) -> str:
     """Run ``act(simulation, ask)`` as the only client, and return the violations that it and the checkers find.
 
     ``ask(operation)`` submits an operation to ``n1``, and retries until it gets a definite outcome.
     """
-    with undisturbed():
+    with simulation_environment():
         simulation = Simulation(Options(1, nodes, seconds, faults=(), clients=()))
-        gateway, said = simulation.gateway, list[str]()
+        gateway, verdicts = simulation.gateway, list[str]()
 
         async def ask(operation: Any) -> Any:
             while (
@@ -367,17 +371,17 @@ def _asks(
             return response.outcome
 
         async def run() -> None:
-            said.append(await act(simulation, ask))
+            verdicts.append(await act(simulation, ask))
 
         simulation.begin()
-        simulation.world.after_s(STRIKE_S, lambda: gateway.process.spawn(run))
+        simulation.world.after_s(INJECT_AT_S, lambda: gateway.process.spawn(run))
         simulation.until(seconds)
         return " ".join(
-            [*simulation.cluster.checker.violations, *(said or ["it does not end"])]
+            [*simulation.cluster.checker.violations, *(verdicts or ["it does not end"])]
         ).strip()
 
 
-def a_task_ends_its_worker() -> str:
+def a_task_crashes_its_worker() -> str:
     """A task's lease expires in a queue with ``max_expired_leases=1``. The task must not be claimed again."""
 
     async def work(_simulation: Simulation, ask: Callable[..., Any]) -> str:
@@ -388,10 +392,10 @@ def a_task_ends_its_worker() -> str:
         again = (await ask(claim("/a"))).tasks
         return f"it is claimed again: {again}" if again else ""
 
-    return _asks(work, 8.0)
+    return _run_client(work, 8.0)
 
 
-def the_cluster_is_away_for_longer_than_a_lease() -> str:
+def an_outage_outlasts_a_lease() -> str:
     """All nodes are down for longer than a worker's lease. The worker must still be able to renew it."""
 
     async def work(simulation: Simulation, ask: Callable[..., Any]) -> str:
@@ -403,17 +407,17 @@ def the_cluster_is_away_for_longer_than_a_lease() -> str:
             node.start_later(5.0)
         return "" if (await ask(renew(target(row)))).renewed else "an outage has ended a lease"
 
-    return _asks(work, 15.0)
+    return _run_client(work, 15.0)
 
 
-def the_only_node_is_frozen_for_longer_than_a_lease() -> str:
+def a_single_node_pause_outlasts_a_lease() -> str:
     """The only node is paused like a VM, so no election follows. A worker's lease must survive the pause."""
-    return _asks(_renew_after_freeze, 15.0, nodes=1)
+    return _run_client(_renew_after_freeze, 15.0, nodes=1)
 
 
-def the_cluster_is_frozen_for_longer_than_a_lease() -> str:
+def a_cluster_pause_outlasts_a_lease() -> str:
     """All three nodes are paused, as when their host is suspended. A worker's lease must survive the pause."""
-    return _asks(_renew_after_freeze, 15.0)
+    return _run_client(_renew_after_freeze, 15.0)
 
 
 async def _renew_after_freeze(simulation: Simulation, ask: Callable[..., Any]) -> str:
@@ -440,13 +444,13 @@ def the_disk_of_the_leader_hangs() -> str:
         await ask(modify(inserts=[op.Insert("/a", "after")]))
         return ""
 
-    return _asks(write, 12.0)
+    return _run_client(write, 12.0)
 
 
-def a_backup_is_imported_while_a_worker_asks() -> str:
+def a_worker_claims_during_an_import() -> str:
     """A worker keeps claiming while a backup is imported. Its claims must not disturb the import."""
 
-    async def import_it(simulation: Simulation, _ask: Callable[..., Any]) -> str:
+    async def import_backup(simulation: Simulation, _ask: Callable[..., Any]) -> str:
         lost, node, outcomes = TaskTable(), simulation.cluster.nodes["n1"], list[str]()
         for _ in range(1_500):
             lost.insert("/a")
@@ -464,19 +468,19 @@ def a_backup_is_imported_while_a_worker_asks() -> str:
             await simulation.gateway.submit("n2", lambda _service: claim("/a"))
         return outcomes[0]
 
-    return _asks(import_it, 12.0)
+    return _run_client(import_backup, 12.0)
 
 
-def an_operator_allows_new_rules_too_early() -> str:
+def an_upgrade_is_finalized_too_early() -> str:
     """The operator tries to finalize an upgrade while two nodes still run the old version."""
 
     async def allow(simulation: Simulation, _ask: Callable[..., Any]) -> str:
         operated = simulation.cluster
         operated.nodes["n1"].stop()
         await asyncio.sleep(3.0)
-        operated.order(lambda: operated.change(RaiseFormat()))
+        operated.run_as_operator(lambda: operated.change(RaiseFormat()))
         await asyncio.sleep(2.0)
         return ""
 
-    with mock.patch.multiple(cluster, OLD_SHARE=1.0), mock.patch.object(Cluster, "upgrade"):
-        return _asks(allow, 14.0)
+    with mock.patch.multiple(cluster, UPGRADE_SHARE=1.0), mock.patch.object(Cluster, "upgrade"):
+        return _run_client(allow, 14.0)

@@ -48,35 +48,35 @@ ODD: Final[tuple[Any, ...]] = (
 DEPTHS: Final = (2, 50, 198, 199, 200, 201, 300)
 
 
-class Odds:
+class InvalidOdds:
     """Decides when to generate an invalid value: once in ``one_in`` times."""
 
     def __init__(self, source: Source, one_in: int) -> None:
         self.source = source
         self._one_in = one_in
 
-    def now(self) -> bool:
+    def should_be_invalid(self) -> bool:
         """Return whether the next value should be invalid."""
         return self.source.below(self._one_in) == self._one_in - 1
 
 
-def document(type_: type[Struct], odds: Odds) -> dict[str, Any]:
+def document(type_: type[Struct], odds: InvalidOdds) -> dict[str, Any]:
     """Generate a document of ``type_``, with most of its required fields and some optional fields."""
     source, tree = odds.source, {}
     hints = get_type_hints(type_, include_extras=True)
     for field in msgspec.structs.fields(type_):
-        is_said = source.below(16) != 15 if field.required else source.below(4) == 1
-        if not is_said:
+        is_included = source.below(16) != 15 if field.required else source.below(4) == 1
+        if not is_included:
             continue
         tree[field.encode_name] = _value(hints[field.name], odds)
-    if odds.now():
+    if odds.should_be_invalid():
         tree[source.pick(TEXTS)] = source.pick(ODD)
     return tree
 
 
-def _value(type_: Any, odds: Odds) -> Any:
+def _value(type_: Any, odds: InvalidOdds) -> Any:
     source = odds.source
-    if odds.now():
+    if odds.should_be_invalid():
         return source.pick(ODD)
     origin, arguments = get_origin(type_), get_args(type_)
     if origin in _MAKERS:
@@ -86,15 +86,15 @@ def _value(type_: Any, odds: Odds) -> Any:
     return _PLAIN[type_](source)
 
 
-def _one_of(types: tuple[Any, ...], odds: Odds) -> Any:
-    return _value(odds.source.pick([one for one in types if one is not UnsetType]), odds)
+def _one_of(types: tuple[Any, ...], odds: InvalidOdds) -> Any:
+    return _value(odds.source.pick([type_ for type_ in types if type_ is not UnsetType]), odds)
 
 
-def _many(types: tuple[Any, ...], odds: Odds) -> list[Any]:
+def _many(types: tuple[Any, ...], odds: InvalidOdds) -> list[Any]:
     return [_value(types[0], odds) for _ in range(1 + odds.source.below(3))]
 
 
-_MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], Odds], Any]]] = {
+_MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], InvalidOdds], Any]]] = {
     Annotated: lambda types, odds: _value(types[0], odds),
     Literal: lambda words, odds: odds.source.pick(words),
     Union: _one_of,
@@ -106,17 +106,17 @@ _MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], Odds], Any]]] = {
 
 def _any(source: Source) -> Any:
     """Generate an arbitrary task value."""
-    what = source.below(12)
-    if what == 0:
+    choice = source.below(12)
+    if choice == 0:
         deep: Any = 1
         for level in range(source.pick(DEPTHS)):
             deep = {"a": deep} if level % 3 == 0 else [deep]
         return deep
-    if what < 4:
+    if choice < 4:
         return source.pick(NUMBERS)
-    if what < 7:
+    if choice < 7:
         return source.blob(12).decode("utf-8", "replace")
-    if what < 10:
+    if choice < 10:
         return source.pick(ODD)
     return {source.pick(TEXTS): source.pick(ODD) for _ in range(source.below(4))}
 
@@ -132,6 +132,6 @@ _PLAIN: Final[dict[Any, Any]] = {
 }
 
 
-def in_json(tree: Any) -> bytes:
+def to_json(tree: Any) -> bytes:
     """Encode a document as JSON, with bytes in base64."""
     return json.dumps(tree, default=lambda data: base64.b64encode(data).decode()).encode()
