@@ -54,7 +54,8 @@ class Search(NamedTuple):
 
 def search(name: str, seconds: int) -> Search:
     """Fuzz one target for ``seconds``."""
-    corpus, crashes = SCRATCH / name, SCRATCH / "crashes"
+    corpus = SCRATCH / name
+    crashes = SCRATCH / "crashes"
     corpus.mkdir(parents=True, exist_ok=True)
     crashes.mkdir(exist_ok=True)
     for label, data in load_corpus(name).items():
@@ -83,7 +84,8 @@ def search(name: str, seconds: int) -> Search:
 
 def save_new_inputs(name: str) -> None:
     """Add the inputs with new coverage to the corpus, with libFuzzer's merge."""
-    corpus, merged = SCRATCH / name, SCRATCH / f"{name}.least"
+    corpus = SCRATCH / name
+    merged = SCRATCH / f"{name}.least"
     merged.mkdir(exist_ok=True)
     for path in merged.iterdir():
         path.unlink()

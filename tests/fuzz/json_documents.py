@@ -62,7 +62,8 @@ class InvalidOdds:
 
 def document(type_: type[Struct], odds: InvalidOdds) -> dict[str, Any]:
     """Generate a document of ``type_``, with most of its required fields and some optional fields."""
-    source, tree = odds.source, {}
+    source = odds.source
+    tree = {}
     hints = get_type_hints(type_, include_extras=True)
     for field in msgspec.structs.fields(type_):
         is_included = source.below(16) != 15 if field.required else source.below(4) == 1

@@ -30,9 +30,11 @@ class Source:
 
     def below(self, bound: int) -> int:
         """Return a number ``0 <= n < bound``, consuming as many bytes as needed."""
-        number, reach = 0, 1
+        number = 0
+        reach = 1
         while reach < bound:
-            number, reach = number << 8 | self.byte(), reach << 8
+            number = number << 8 | self.byte()
+            reach = reach << 8
         return number % bound
 
     def pick(self, items: Sequence[T]) -> T:

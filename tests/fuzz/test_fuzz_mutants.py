@@ -33,7 +33,8 @@ def _unchecked_record(data: bytes, offset: int, seed: int) -> Record | DamagedRa
         4, "little"
     ):
         return DamagedRange(offset, offset + 32)
-    kind, size = fields[3], int.from_bytes(fields[4:8], "little")
+    kind = fields[3]
+    size = int.from_bytes(fields[4:8], "little")
     index, term = int.from_bytes(fields[8:16], "little"), int.from_bytes(fields[16:24], "little")
     return Record(kind, index, term, data[offset + 32 : offset + 32 + size], offset + 32 + size)
 

@@ -49,7 +49,8 @@ def test_fuzz_target_passes_on_corpus(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_fuzz_target_passes_on_mutated_corpus(name: str) -> None:
-    fuzz, inputs = target(name).fuzz, [*load_corpus(name).values(), b""]
+    fuzz = target(name).fuzz
+    inputs = [*load_corpus(name).values(), b""]
 
     @settings(max_examples=SLOW.get(name, EXAMPLES))
     @given(mutated(inputs) | st.binary(max_size=300))

@@ -99,7 +99,8 @@ def _protobuf(data: bytes) -> None:
 
 def _sized(number: int, content: bytes) -> bytes:
     """Encode a length-delimited protobuf field."""
-    length, varint = len(content), bytearray()
+    length = len(content)
+    varint = bytearray()
     while length >= 0x80:
         varint.append(length & 0x7F | 0x80)
         length >>= 7

@@ -25,7 +25,9 @@ class OrphanedLeases:
     """Watches the waiting claims of one process. Create it before the service starts."""
 
     def __init__(self, node: "SimNode") -> None:
-        self._node, self._process, self._service = node, node.process, node.service
+        self._node = node
+        self._process = node.process
+        self._service = node.service
         self._delivered: set[tuple[str, int]] = set()
         # Both dictionaries are keyed by the sequence number of the waiting claim.
         self._responses: dict[int, Claimed] = {}

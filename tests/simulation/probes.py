@@ -127,8 +127,12 @@ class Probe:
         self._watch_snapshots(running._compactor)
 
     def _watch_log(self, disk: Any) -> None:
-        wal, written, raft = self.wal, self.written, self._raft
-        append, truncate_from, reset_to = disk.append, disk.truncate_from, disk.reset_to
+        wal = self.wal
+        written = self.written
+        raft = self._raft
+        append = disk.append
+        truncate_from = disk.truncate_from
+        reset_to = disk.reset_to
 
         def watched_append(term: int, command: bytes) -> int:
             before = wal.memory.last_term
@@ -147,12 +151,13 @@ class Probe:
             reset_to(index, term)
             written.reset(index)
 
-        disk.append, disk.truncate_from, disk.reset_to = (
-            watched_append, watched_truncate, watched_reset,
-        )  # fmt: skip
+        disk.append = watched_append
+        disk.truncate_from = watched_truncate
+        disk.reset_to = watched_reset
 
     def _watch_replica(self, replica: Any) -> None:
-        apply, raft = replica.apply, self._raft
+        apply = replica.apply
+        raft = self._raft
 
         def watched_apply(index: int, command: bytes) -> None:
             raft.before_apply(self._incarnation, replica.index, index, crc32(command))
@@ -169,7 +174,8 @@ class Probe:
             replace(machine, index, members, *rest)
 
         raft.on_restore(self._incarnation, replica.index, replica.members)
-        replica.apply, replica.replace = watched_apply, watched_replace
+        replica.apply = watched_apply
+        replica.replace = watched_replace
 
     def _watch_snapshots(self, compactor: Any) -> None:
         """Count the snapshots that are begun to shorten a restart."""
@@ -187,7 +193,8 @@ class Probe:
 
     def _watch_values(self, files: Any) -> None:
         """Count the operations on value files. Report unreadable values before the node can repair them unnoticed."""
-        counts, read = self.node.cluster.coverage.counts, files.read
+        counts = self.node.cluster.coverage.counts
+        read = files.read
 
         def watched_read(wanted: list[Stored]) -> Any:
             results = read(wanted)
@@ -210,7 +217,9 @@ class Probe:
             self.node.has_corrupt_values = True
             clear(numbers)
 
-        clear, files.read, files.clear = files.clear, watched_read, watched_clear
+        clear = files.clear
+        files.read = watched_read
+        files.clear = watched_clear
         count("clear", "value files given up for a snapshot")
         count("read", "reads of value files")
         count("write", "value files written")
@@ -238,9 +247,11 @@ class Probe:
 
     def loaded(self, records: list[Any]) -> list[Any] | None:
         """Return the records with their values loaded, or None if a value is corrupted. Bypasses disk faults."""
-        files, disk = self.running._files.store.values, self.node.disk
+        files = self.running._files.store.values
+        disk = self.node.disk
         wanted = references.in_records(records)
-        paths, values = set(disk.paths() if wanted else ()), {}
+        paths = set(disk.paths() if wanted else ())
+        values = {}
         for _, stored in wanted:
             number, offset, _, size = stored.location()
             path = files.path(number)
@@ -259,7 +270,8 @@ class Probe:
 
     def observe(self) -> None:
         """Check the changes of role, term and commit index after an event loop iteration."""
-        core, raft = self.core, self._raft
+        core = self.core
+        raft = self._raft
         role, term = core.role, core.term
         if (role, term) != (self._role, self._term):
             raft.on_term(self._incarnation, self._term, term)

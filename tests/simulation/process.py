@@ -127,7 +127,8 @@ class ProcessLoop(Loop):
     def _run(self, first: Callable[[], None] | None = None) -> None:
         """Run one iteration of the event loop: ``first``, and then the ready callbacks."""
         assert not self._is_running
-        world, ready = self.world, self._ready
+        world = self.world
+        ready = self._ready
         self._is_running = world.is_in_turn = True
         if ProcessLoop._entered is not self:
             ProcessLoop._entered = self
@@ -147,7 +148,8 @@ class ProcessLoop(Loop):
                 self._schedule()
 
     def _run_ready(self, ready: deque[Handle]) -> None:
-        call, pop = self._call, ready.popleft
+        call = self._call
+        pop = ready.popleft
         for _ in range(len(ready)):
             if not ready:
                 return

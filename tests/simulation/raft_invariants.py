@@ -111,11 +111,13 @@ class RaftInvariants:
 
     def on_commit(self, probe: Any, before: int, commit: int) -> None:
         """Check the entries that a node commits by moving its commit index from ``before`` to ``commit``."""
-        incarnation, log = probe._incarnation, probe.wal.memory
+        incarnation = probe._incarnation
+        log = probe.wal.memory
         if commit < before:
             self._report(f"{incarnation} takes back commits: {before} to {commit}")
         for index in range(max(before, log.base_index) + 1, min(commit, log.last_index) + 1):
-            term, data = log.term_at(index), probe.data_at(index)
+            term = log.term_at(index)
+            data = probe.data_at(index)
             seen = (term, crc32(data))
             known = self.committed.setdefault(index, seen)
             if known != seen:

@@ -127,7 +127,8 @@ def no_file_can_be_opened() -> str:
     """A node has run out of file descriptors when it needs to write a snapshot."""
 
     def inject(simulation: Simulation) -> None:
-        context, node = simulation.context, simulation.cluster.nodes["n1"]
+        context = simulation.context
+        node = simulation.cluster.nodes["n1"]
         context.set_victim(node)
         exhaust_descriptors(context, Random(1))
         node.take_snapshot()
@@ -149,7 +150,8 @@ def _check_delayed_tasks(count: int, disturb: Callable[[SimNode], None]) -> str:
     """Call ``disturb`` on a single node, insert ``count`` delayed tasks, and check that they become ready."""
     with simulation_environment():
         simulation = Simulation(Options(1, 1, 9.0, faults=(), clients=()))
-        gateway, world = simulation.gateway, simulation.world
+        gateway = simulation.gateway
+        world = simulation.world
         node = simulation.cluster.nodes["n1"]
         simulation.begin()
 
@@ -172,13 +174,15 @@ def workers_disconnect_during_handoff() -> str:
     """Each worker long-polls its own queue. Half of the workers disconnect just as their task arrives."""
     with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
-        gateway, world = simulation.gateway, simulation.world
+        gateway = simulation.gateway
+        world = simulation.world
         nodes = list(simulation.cluster.nodes.values())
         response: dict[str, list[str]] = {}
         simulation.begin()
 
         def start_worker(number: int) -> None:
-            name, node = f"w{number}", nodes[number % 3]
+            name = f"w{number}"
+            node = nodes[number % 3]
             key = name if number % 5 else ""
             claim = Claim(CLAIM, op.RequestHeader(key, b""), name, (f"/{name}",), 60_000, 1, False)
             delay_ms = 20 if number % 4 == 0 else 0
@@ -219,7 +223,8 @@ def workers_retry_during_handoff() -> str:
     """Each worker disconnects just as its task arrives, and retries its claim with the same idempotency key."""
     with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
-        gateway, world = simulation.gateway, simulation.world
+        gateway = simulation.gateway
+        world = simulation.world
         nodes = list(simulation.cluster.nodes.values())
         response: dict[str, int] = {}
         simulation.begin()
@@ -324,7 +329,8 @@ def two_tokens_use_the_same_key() -> str:
     """Two clients with a token each use one idempotency key, and both repeat their requests at other nodes."""
     with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
-        gateway, answers = simulation.gateway, list[Response]()
+        gateway = simulation.gateway
+        answers = list[Response]()
         simulation.begin()
 
         async def insert(token: str, name: str) -> None:
@@ -361,7 +367,8 @@ def _run_client(
     """
     with simulation_environment():
         simulation = Simulation(Options(1, nodes, seconds, faults=(), clients=()))
-        gateway, verdicts = simulation.gateway, list[str]()
+        gateway = simulation.gateway
+        verdicts = list[str]()
 
         async def ask(operation: Any) -> Any:
             while (
@@ -451,7 +458,9 @@ def a_worker_claims_during_an_import() -> str:
     """A worker keeps claiming while a backup is imported. Its claims must not disturb the import."""
 
     async def import_backup(simulation: Simulation, _ask: Callable[..., Any]) -> str:
-        lost, node, outcomes = TaskTable(), simulation.cluster.nodes["n1"], list[str]()
+        lost = TaskTable()
+        node = simulation.cluster.nodes["n1"]
+        outcomes = list[str]()
         for _ in range(1_500):
             lost.insert("/a")
 

@@ -114,7 +114,8 @@ async def stale_acks_are_ignored() -> str:
         group.hold("n1", other)
     result = group.submit("n1", put("a"))
     await group.settle()
-    term, last = group["n1"].engine.core.term, group["n1"].disk.memory.last_index
+    term = group["n1"].engine.core.term
+    last = group["n1"].disk.memory.last_index
     for other in others:
         group.inject(other, "n1", AppendAck(term - 1, 1, 0, last))
     await group.settle()
@@ -130,7 +131,8 @@ async def unmatched_entries_are_not_committed() -> str:
     group.isolate("n1")
     group.submit("n1", put("a"))
     await group.settle()
-    term, last = group["n1"].engine.core.term, group["n1"].disk.memory.last_index
+    term = group["n1"].engine.core.term
+    last = group["n1"].disk.memory.last_index
     group.inject("n2", "n1", AppendEntries(term + 1, 1, 0, last, last + 5, term + 1, True, ()))
     await group.settle()
     is_done = bool(group["n1"].applier.machine.tasks)
@@ -172,7 +174,8 @@ async def stale_snapshot_is_ignored() -> str:
     for name in ("a", "b", "c"):
         group.submit("n1", put(name))
         await group.settle()
-    disk, last = group["n1"].disk, group["n1"].disk.memory.last_index
+    disk = group["n1"].disk
+    last = group["n1"].disk.memory.last_index
     try:
         engine.install(2, disk.memory.term_at(2), Machine(), group.members)
     except LogEmptiedError:
@@ -192,7 +195,8 @@ async def snapshot_install_keeps_log_suffix() -> str:
         group.submit("n1", *(put(f"{batch}.{number}") for number in range(256)))
     await group.settle()
     node = group["n2"]
-    last, index = node.disk.memory.last_index, node.engine.core.commit_index + 1
+    last = node.disk.memory.last_index
+    index = node.engine.core.commit_index + 1
     is_set_up = last > index and leader.disk.memory.last_index == last
     assert is_set_up, (last, index)
     try:
@@ -284,7 +288,8 @@ async def unacknowledged_write_has_unknown_outcome() -> str:
     await group.settle()
     await group.pass_s(7.0)
     outcome: Any = result.outcomes[0]
-    code, is_applied = outcome.code, "a" in group["n2"].applier.machine.tasks
+    code = outcome.code
+    is_applied = "a" in group["n2"].applier.machine.tasks
     is_set_up = leader.disk.memory.last_index > 1
     group.stop()
     assert is_set_up
@@ -312,7 +317,8 @@ def snapshot_omits_uncommitted_configuration() -> str:
 
 def _snapshot_isolated_leader() -> list[str]:
     simulation = Simulation(Options(1, 3, 6.0, faults=(), clients=(0,)))
-    cluster, world = simulation.cluster, simulation.world
+    cluster = simulation.cluster
+    world = simulation.world
     for node in cluster.nodes.values():
         node.start()
     client = simulation.clients[0]
@@ -322,7 +328,8 @@ def _snapshot_isolated_leader() -> list[str]:
     assert leader is not None
     for other in cluster.nodes:
         cluster.fabric.cut(leader.name, other, is_reset=True)
-    engine, compactor = leader.engine, leader.running._compactor
+    engine = leader.engine
+    compactor = leader.running._compactor
     compactor._limits = compactor._limits._replace(min_bytes_between=0)
     compactor._last_bytes = 0
     leader.process.deliver(

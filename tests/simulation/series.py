@@ -95,13 +95,15 @@ def _run_in_child(run: Run, options: Options, result: "Connection[Summary, None]
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_CPU, (RUN_CPU_S, RUN_CPU_S))
-    began_s, before_s = time.monotonic(), _cpu_s()
+    began_s = time.monotonic()
+    before_s = _cpu_s()
     try:
         summary = run(options)
     except BaseException:  # noqa: BLE001 - any error is reported as a failed run
         reason = ["the simulation failed", *traceback.format_exc().splitlines()]
         summary = Summary(options.seed, options.command(), violations=reason, report=reason)
-    summary.cpu_s, summary.wall_s = _cpu_s() - before_s, time.monotonic() - began_s
+    summary.cpu_s = _cpu_s() - before_s
+    summary.wall_s = time.monotonic() - began_s
     result.send(summary)
     result.close()
 
@@ -139,7 +141,9 @@ class Series:
         if known:
             self._log(f"{len(known)} of {len(seeds)} seeds were run before, and count")
         waiting = iter([options for options in runs if options.seed not in known])
-        total, began_s, reported_s = len(runs), time.monotonic(), time.monotonic()
+        total = len(runs)
+        began_s = time.monotonic()
+        reported_s = time.monotonic()
         try:
             self._fill(waiting)
             while self._running:

@@ -41,14 +41,16 @@ class Shrinker:
         numbers: Sequence[int],
         with_only: Callable[[Options, tuple[int, ...]], Options],
     ) -> Result:
-        kept, parts = tuple(numbers), 2
+        kept = tuple(numbers)
+        parts = 2
         while kept and self._runs < MAX_RUNS:
             size = max(1, len(kept) // parts)
             for start in range(0, len(kept), size):
                 fewer = kept[:start] + kept[start + size :]
                 found = self._try(with_only(result.options, fewer))
                 if found is not None:
-                    result, kept = found, fewer
+                    result = found
+                    kept = fewer
                     parts = max(2, parts - 1)
                     break
             else:

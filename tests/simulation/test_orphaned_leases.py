@@ -27,7 +27,8 @@ class WaitingClaim(Run):
     def __init__(self, key: str) -> None:
         super().__init__(1)
         self.form().wait(1.0)
-        self.node, self.outcomes = self.follower(), list[Outcome]()
+        self.node = self.follower()
+        self.outcomes = list[Outcome]()
         header = op.RequestHeader(key, b"claim") if key else ()
         self.claim = op.Claim(op.CLAIM, header, "worker", ("/q",), 60_000, 1, serial=False)
         self.node.process.deliver(self._begin)

@@ -77,8 +77,10 @@ def test_find_problems_names_the_recovery_procedure_without_a_quorum(idle_s: flo
 
 def test_restarted_node_stops_if_a_leader_lacks_its_committed_entries() -> None:
     run, node = survivor(idle_s=2.5)
-    running, log = node.running, node.probe.wal.memory
-    term, before = log.last_term + 1, log.last_index - 1
+    running = node.running
+    log = node.probe.wal.memory
+    term = log.last_term + 1
+    before = log.last_index - 1
     append = AppendEntries(term, 1, 0, 0, before, log.term_at(before), True, ((term, b"\1"),))
     peer = next(other.name for other in run.nodes if other is not node)
     node.is_damaged = True  # so that its fatal error is not reported as a violation

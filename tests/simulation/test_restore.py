@@ -14,7 +14,8 @@ from tests.support.samples import bounded
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import Cut
 
-BACKUP_S, END_S = 3.0, 6.0
+BACKUP_S = 3.0
+END_S = 6.0
 
 
 class RestoreSimulation(Simulation):

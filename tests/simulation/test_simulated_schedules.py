@@ -66,7 +66,8 @@ def test_schedules_run_each_time_once_under_faults(seed: int) -> None:
 def test_schedule_checks_catch_a_scheduler_that_stores_the_wrong_state(
     bug: Any, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    advance, storing = runs.advance, runs.storing
+    advance = runs.advance
+    storing = runs.storing
 
     def wrong(task: Any, old: Any, *rest: Any) -> Any:
         with monkeypatch.context() as patch:

@@ -46,7 +46,8 @@ def cut(run: Run, node: SimNode, *, inbound: bool = True, outbound: bool = True)
 
 def insert(run: Run, node: SimNode, values: list[bytes]) -> list[str]:
     """Start an insert, and return a list to which its status is appended when it completes."""
-    gateway, statuses = run.simulation.gateway, []
+    gateway = run.simulation.gateway
+    statuses = []
 
     async def send() -> None:
         inserts = [

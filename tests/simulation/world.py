@@ -62,7 +62,9 @@ class World:
 
     def run_until(self, until_s: float, stop: Callable[[], object] = lambda: False) -> None:
         """Run the events up to the time ``until_s``, or until ``stop()`` is true."""
-        until_ns, heap, pop = round(until_s * NS_PER_S), self._heap, heapq.heappop
+        until_ns = round(until_s * NS_PER_S)
+        heap = self._heap
+        pop = heapq.heappop
         while heap and heap[0][0] <= until_ns:
             at_ns, _, event = pop(heap)
             action, event.action = event.action, None

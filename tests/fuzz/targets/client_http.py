@@ -63,7 +63,8 @@ def _server() -> Server:
 
 def fuzz(data: bytes) -> None:
     """Answer a client call with a response generated from ``data``, and check the outcome."""
-    source, server = Source(data), _server()
+    source = Source(data)
+    server = _server()
     call = source.pick(CALLS)
     body = _body(source)
     is_plain = source.below(2) == 0
@@ -87,7 +88,8 @@ def _body(source: Source) -> bytes:
 
 
 def _regular_response(source: Source, body: bytes) -> bytes:
-    status, type_ = source.pick(STATUSES), source.pick(TYPES)
+    status = source.pick(STATUSES)
+    type_ = source.pick(TYPES)
     head = b"HTTP/1.1 %b\r\nContent-Type: %b\r\nContent-Length: %d\r\n" % (status, type_, len(body))
     if source.below(4) == 3:
         head += FIELDS[source.below(4)] + b"\r\n"

@@ -36,7 +36,8 @@ def file_bytes(parts: list[bytes]) -> bytes:
 
 def read(chunks: list[bytes]) -> list[Frame] | None:
     """Return the frames of a file, or None if the reader refuses it."""
-    reader, frames = Reader(), list[Frame]()
+    reader = Reader()
+    frames = list[Frame]()
     try:
         for chunk in chunks:
             frames += reader.feed(chunk)

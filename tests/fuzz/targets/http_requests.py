@@ -178,7 +178,8 @@ async def _entroq(source: Source, node: FuzzedNode) -> None:
     rest = await _on_new_node(node, _request(REST + route.path, body, **headers))
     connect = await _on_new_node(node, _request(f"{CONNECT}/{route.method}", body, **headers))
     assert (rest.status == 200) == (connect.status == 200), (rest, connect)
-    rest_body, connect_body = json.loads(rest.body), json.loads(connect.body)
+    rest_body = json.loads(rest.body)
+    connect_body = json.loads(connect.body)
     if rest.status == 200:
         assert _without_ids(rest_body) == _without_ids(connect_body)
     else:

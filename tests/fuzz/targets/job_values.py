@@ -80,7 +80,8 @@ def fuzz(data: bytes) -> None:
 
 def _run(values: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
     """Run each value as a job and as a workflow. Check that the worker survives, and finishes each task it calls."""
-    app, calls = raftq.App("/fuzz"), list[int]()
+    app = raftq.App("/fuzz")
+    calls = list[int]()
 
     @app.job(keep="1h", attempts=1)
     def job(number: int, order: Order, extra: Any = None) -> None:
@@ -114,7 +115,8 @@ def _value(source: Source) -> tuple[dict[str, Any], dict[str, Any]]:
         path += [source.pick(STEPS) for _ in range(source.below(8) // 3)]
         shapes: list[object] = [{"zone": source.pick(ZONES), "unset": [str(source.pick(STEPS))]}]
         for step in reversed(path[1:]):
-            inner, other = len(shapes), source.below(6)
+            inner = len(shapes)
+            other = source.below(6)
             parts = {str(source.pick(STEPS)): other, str(step): inner}
             shapes.append({"parts": parts, "items": [inner], "keys": other})
         meta = {"shapes": shapes, "validated": source.below(4) == 3}

@@ -96,7 +96,8 @@ class History:
         """Return the number of the newest state that an intact MARK record on ``disk`` proves to be durable."""
         covered = [0]
         for path in disk.paths():
-            data, seed = disk.content(path), segment_seed(IDENTITY, int(path.stem))
+            data = disk.content(path)
+            seed = segment_seed(IDENTITY, int(path.stem))
             ends = (Position(mark.index, mark.term) for mark in marks_after(data, 0, seed))
             covered.extend(self.synced.get(end, 0) for end in ends)
         return max(covered)
@@ -137,7 +138,8 @@ def _check(history: History, covered: int) -> None:
     first, last = wal.memory.first_index, wal.memory.last_index
     held = dict(zip(range(first, last + 1), wal.memory.entries(first, last + 1), strict=True))
     for number in range(covered, len(history.states)):
-        state, base = history.states[number], history.bases[number]
+        state = history.states[number]
+        base = history.bases[number]
         ends_there = last == max(state, default=base)
         if ends_there and all(state.get(index) == entry for index, entry in held.items()):
             missing = [index for index in state if index < first and index > history.dropped]

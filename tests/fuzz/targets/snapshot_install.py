@@ -120,14 +120,16 @@ def fuzz(data: bytes) -> None:
 
 
 async def _install(source: Source) -> None:
-    chunks, config = mutated_chunks(source), encode_snapshot_meta(MEMBERS, 1)
+    chunks = mutated_chunks(source)
+    config = encode_snapshot_meta(MEMBERS, 1)
     if source.below(8) == 7:
         config = source.blob(30)
     original = raw = file_of(chunks, config)
     if source.below(3) == 2:
         raw = corrupt(source, raw)
     follower = Follower(VirtualDisk())
-    before, names = follower.applier.machine.digest(), follower.names()
+    before = follower.applier.machine.digest()
+    names = follower.names()
     await _send(source, follower, raw)
     is_installed = follower.commit == INDEX
     assert not [failure for failure in follower.failures if "cannot be read" not in failure], (

@@ -127,10 +127,8 @@ async def _bytes(source: Source) -> None:
 
 async def _generated(source: Source) -> None:
     async with served() as json_node, served() as form_node:
-        json_client, form_client = (
-            _Client(json_node, is_query=False),
-            _Client(form_node, is_query=True),
-        )
+        json_client = _Client(json_node, is_query=False)
+        form_client = _Client(form_node, is_query=True)
         await json_client.prepare()
         await form_client.prepare()
         for _ in range(_MAX_REQUESTS):
