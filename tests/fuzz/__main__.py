@@ -44,7 +44,7 @@ class Search(NamedTuple):
         """Return the text for the "crashes" column of the report."""
         labels = [str(path) for path in self.crashes]
         if self.code or not self.executions:
-            labels.append(f"it did not come to its end (exit code {self.code})")
+            labels.append(f"did not complete (exit code {self.code})")
         return " ".join(labels) or "none"
 
     def is_clean(self) -> bool:
@@ -114,12 +114,16 @@ def save_new_inputs(name: str) -> None:
 def main() -> int:
     """Run the command, and return its exit code."""
     parser = argparse.ArgumentParser(prog="scripts/fuzz", description=__doc__)
-    parser.add_argument("target", choices=[*NAMES, "all", "seeds"], help="which; seeds: write them")
-    parser.add_argument("--seconds", type=int, default=60, help="of each search (60)")
     parser.add_argument(
-        "--keep", action="store_true", help="keep what is found in tests/fuzz/corpus"
+        "target",
+        choices=[*NAMES, "all", "seeds"],
+        help="the target to fuzz; 'seeds' regenerates the seed inputs",
     )
-    parser.add_argument("--input", type=Path, help="give the target this file, and nothing else")
+    parser.add_argument("--seconds", type=int, default=60, help="the time per target (default 60)")
+    parser.add_argument(
+        "--keep", action="store_true", help="save inputs with new coverage in tests/fuzz/corpus"
+    )
+    parser.add_argument("--input", type=Path, help="run the target on this file only")
     options = parser.parse_args()
     if options.target == "seeds":
         for name in NAMES:
@@ -127,10 +131,10 @@ def main() -> int:
         return 0
     if options.input is not None:
         target(options.target).fuzz(options.input.read_bytes())
-        print("its properties hold")
+        print("the input violates no property")
         return 0
     names = NAMES if options.target == "all" else (options.target,)
-    print(f"{'target':18}{'executions':>12}{'a second':>10}{'inputs':>8}{'MiB':>6}  crashes")
+    print(f"{'target':18}{'executions':>12}{'exec/s':>10}{'inputs':>8}{'MiB':>6}  crashes")
     is_clean = True
     for name in names:
         done = search(name, options.seconds)

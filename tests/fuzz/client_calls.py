@@ -100,4 +100,6 @@ def check_ok_response(call: Call, answer: bytes, result: Any, error: RaftqError 
     if error is None:
         assert result == call.from_response(json.loads(answer))
     elif call.is_write:
-        assert error.code == "outcome_unknown", f"done, perhaps, and reported as {error!r}"
+        assert error.code == "outcome_unknown", (
+            f"a write that may have been applied was reported as {error!r}"
+        )

@@ -15,10 +15,10 @@ CRASH = Path("crashes/votes-crash-1")
     ("executions", "crashes", "code", "is_clean", "summary"),
     [
         (900, [], 0, True, "none"),
-        (900, [CRASH], 77, False, f"{CRASH} it did not come to its end (exit code 77)"),
-        (900, [], 77, False, "it did not come to its end (exit code 77)"),  # a known crash
-        (0, [], 1, False, "it did not come to its end (exit code 1)"),  # atheris is missing
-        (0, [], 0, False, "it did not come to its end (exit code 0)"),
+        (900, [CRASH], 77, False, f"{CRASH} did not complete (exit code 77)"),
+        (900, [], 77, False, "did not complete (exit code 77)"),  # a known crash
+        (0, [], 1, False, "did not complete (exit code 1)"),  # atheris is missing
+        (0, [], 0, False, "did not complete (exit code 0)"),
     ],
 )
 def test_search_that_ended_early_is_not_clean(

@@ -36,9 +36,9 @@ _NESTED_JSON: Final = (b"[", b'{"a":', b'[{"a":[')
 _PACKED: Final = {
     "arrays in arrays": b"\x91" * SIZE,
     "maps in maps": b"\x81\xa1a" * (SIZE // 3),
-    "an array of four thousand million": b"\xdd\xff\xff\xff\xff" + b"\xc0" * SIZE,
-    "a map of four thousand million": b"\xdf\xff\xff\xff\xff" + b"\xa1a\xc0" * (SIZE // 3),
-    "many nothings": b"\xdd" + SIZE.to_bytes(4, "big") + b"\xc0" * SIZE,
+    "an array of four billion items": b"\xdd\xff\xff\xff\xff" + b"\xc0" * SIZE,
+    "a map of four billion items": b"\xdf\xff\xff\xff\xff" + b"\xa1a\xc0" * (SIZE // 3),
+    "many nulls": b"\xdd" + SIZE.to_bytes(4, "big") + b"\xc0" * SIZE,
     "many empty lists": b"\xdd" + SIZE.to_bytes(4, "big") + b"\x90" * SIZE,
     "one long text": b"\xdb" + SIZE.to_bytes(4, "big") + b"a" * SIZE,
     "extensions": b"\x91\xc9\xff\xff\xff\xff\x05" + b"a" * SIZE,
@@ -125,7 +125,7 @@ _JSON: Final = {
     "a long fraction": b"0." + b"1" * SIZE,
     "a long exponent": b"1e" + b"9" * SIZE,
     "backslashes": b'"' + b"\\\\" * (SIZE // 2) + b'"',
-    "an endless text": b'"' + b"a" * SIZE,
+    "an unterminated string": b'"' + b"a" * SIZE,
     "quotes": b'["' + b'","' * (SIZE // 3) + b'"]',
     "spaces": b" " * SIZE,
     "one key many times": b"{" + b'"a":1,' * (SIZE // 6) + b'"a":1}',
@@ -158,7 +158,7 @@ _LINES: Final = {
 _MESSAGES: Final = {
     "small inserts": b"\x12\0" * (SIZE // 2),
     "a long number": b"\x10" + b"\xff" * SIZE,
-    "many nothings": _with_value(_sized(6, b"\x0a\0" * (SIZE // 2))),
+    "many nulls": _with_value(_sized(6, b"\x0a\0" * (SIZE // 2))),
     "many empty names": _with_value(_sized(5, b"\x0a\0" * (SIZE // 2))),
     "lists in lists": _with_value(_lists_in_lists(5_000)),
 }

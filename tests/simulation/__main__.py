@@ -31,16 +31,16 @@ def numbers(text: str) -> tuple[int, ...]:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="scripts/simulate", description="Whole clusters under faults, in virtual time."
+        prog="scripts/simulate", description="Simulate clusters under faults, in virtual time."
     )
     add = parser.add_argument
     add("--seed", "--from", type=int, default=1, help="the first seed (default 1)")
-    add("--seeds", type=int, default=1, help="how many, one after the other")
-    add("--jobs", type=int, default=1, help="how many at a time (default 1)")
+    add("--seeds", type=int, default=1, help="the number of consecutive seeds (default 1)")
+    add("--jobs", type=int, default=1, help="the number of parallel runs (default 1)")
     add("--nodes", type=int, default=3, choices=(1, 3, 5, 7), help="voters (default 3)")
-    add("--minutes", type=float, default=1.0, help="virtual time with faults (default 1)")
-    add("--faults", type=numbers, help="only these of the seed's faults, or none")
-    add("--clients", type=numbers, help="only these of the seed's clients, or none")
+    add("--minutes", type=float, default=1.0, help="virtual minutes of faults (default 1)")
+    add("--faults", type=numbers, help="inject only these faults, such as 3,7 or none")
+    add("--clients", type=numbers, help="run only these clients, such as 0,4 or none")
     add(
         "--mutant",
         metavar="NAME",
@@ -48,11 +48,11 @@ def arguments() -> argparse.Namespace:
         choices=sorted(MUTANTS),
         help="inject this bug into all nodes",
     )
-    add("--results", type=Path, help="go on with the series in this file"
-        f" (from {MIN_SAVED_SEEDS} seeds on, build/simulation/NODES.results)")  # fmt: skip
-    add("--no-shrink", action="store_true", help="leave a failing run as it is")
+    add("--results", type=Path, help="save results to this file, and resume from it"
+        f" (default for {MIN_SAVED_SEEDS} or more seeds: build/simulation/NODES.results)")  # fmt: skip
+    add("--no-shrink", action="store_true", help="do not shrink a failing run")
     add("--trace", action="store_true", help="print the trace of each run")
-    add("--stop", action="store_true", help="stop at the first broken promise")
+    add("--stop", action="store_true", help="stop at the first violation")
     return parser.parse_args()
 
 
@@ -62,9 +62,9 @@ def log(line: str) -> None:
 
 
 def violation_lines(result: Result) -> list[str]:
-    lines = [f"VIOLATION by seed {result.options.seed} ({result.profile}):"]
+    lines = [f"VIOLATION with seed {result.options.seed} ({result.profile}):"]
     lines += [f"  {message}" for message in result.violations[:10]]
-    return [*lines, f"repeat it: {result.options.command()}"]
+    return [*lines, f"reproduce with: {result.options.command()}"]
 
 
 def trace_lines(result: Result, count: int) -> list[str]:
@@ -130,9 +130,9 @@ def run(options: argparse.Namespace) -> int:
     for line in total.lines():
         log(line)
     if len(series.summaries) == 1:
-        log(f"{'hash of the run':32} {series.summaries[0].trace_hash}")
+        log(f"{'trace hash':32} {series.summaries[0].trace_hash}")
     if not is_complete:
-        log(f"cut off: {len(runs) - total.seeds} seeds were not run")
+        log(f"interrupted: {len(runs) - total.seeds} seeds were not run")
     if total.violations:
         return 1
     return 0 if is_complete else 2

@@ -291,7 +291,7 @@ class Probe:
         served, self.written.served = self.written.served, index
         if index < served and not self.node.is_damaged:
             self.node.cluster.checker.report(
-                f"{self._incarnation} answers from entry {index}, and has answered from entry {served}"
+                f"{self._incarnation} serves reads at index {index}, after serving them at index {served}"
             )
 
 

@@ -163,9 +163,9 @@ class ProcessLoop(Loop):
             callback(*args)
         except PowerCut:
             if self.is_alive:
-                self._report_error("a power cut came without one")
+                self._report_error("PowerCut was raised in a process that is still alive")
         except Exception as error:  # noqa: BLE001 - the loop of a real node logs it, and goes on
-            self._report_error(f"an exception was caught by nobody: {error!r}")
+            self._report_error(f"unhandled exception: {error!r}")
 
     def _schedule(self) -> None:
         if not (self._is_scheduled or self._is_running or self.is_paused):
@@ -217,7 +217,7 @@ class ProcessLoop(Loop):
         return [task for loop in loops for task in asyncio.all_tasks(loop)]  # type: ignore[arg-type]
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None) -> Any:
-        assert self._is_running, "a task begins outside of its process's turns"
+        assert self._is_running, "a task was created outside its process's event loop"
         return asyncio.Task(coro, loop=self, name=name)  # type: ignore[arg-type]
 
     def get_debug(self) -> bool:

@@ -43,7 +43,7 @@ class RaftInvariants:
         del node
         other = self._leaders.setdefault(term, incarnation)
         if other != incarnation:
-            self._report(f"two leaders of term {term}: {other} and {incarnation}")
+            self._report(f"two leaders in term {term}: {other} and {incarnation}")
         # A delayed candidate may legitimately win an old term, so require only the entries committed in earlier terms.
         known = [index for when, index in self._last_committed_in.items() if when < term]
         if not known:
@@ -56,7 +56,7 @@ class RaftInvariants:
             )
         elif index >= log.base_index and log.term_at(index) != expected:
             self._report(
-                f"{incarnation} leads term {term} with another entry {index} than is committed"
+                f"{incarnation} leads term {term} with an entry {index} that differs from the committed entry"
             )
 
     # --- the log ----------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class RaftInvariants:
     def on_append(self, incarnation: str, index: int, term: int, prev_term: int, crc: int) -> None:
         known = self._entries.setdefault((index, term), (prev_term, crc))
         if known != (prev_term, crc):
-            self._report(f"{incarnation} has another entry {index} of term {term} than others had")
+            self._report(f"{incarnation} violates Log Matching at entry {index} of term {term}")
 
     def report_lost_entry(self, incarnation: str, index: int, end: int) -> None:
         self._report(
@@ -74,7 +74,7 @@ class RaftInvariants:
     def on_truncate(self, incarnation: str, index: int, log: Any, commit: int) -> None:
         if index <= commit:
             self._report(
-                f"{incarnation} truncates its log from {index}, and {commit} is committed there"
+                f"{incarnation} truncates its log from {index}, but its commit index is {commit}"
             )
         for dropped in range(index, log.last_index + 1):
             known = self.committed.get(dropped)
@@ -94,7 +94,7 @@ class RaftInvariants:
 
     def report_stale_snapshot(self, incarnation: str, commit: int, index: int) -> None:
         self._report(
-            f"{incarnation} installs a snapshot of entry {index}, and {commit} is committed there"
+            f"{incarnation} installs a snapshot of entry {index}, but its commit index is {commit}"
         )
 
     def on_restore(self, incarnation: str, index: int, members: Any) -> None:
@@ -106,7 +106,7 @@ class RaftInvariants:
         lists = [(at, known) for at, known in self._configurations.items() if at <= index]
         if lists and max(lists, key=lambda item: item[0])[1] != members:
             self._report(
-                f"{incarnation} has a snapshot of entry {index} with other members than the log"
+                f"{incarnation} has a snapshot of entry {index} whose configuration differs from the log's"
             )
 
     def on_commit(self, probe: Any, before: int, commit: int) -> None:
@@ -114,21 +114,21 @@ class RaftInvariants:
         incarnation = probe._incarnation
         log = probe.wal.memory
         if commit < before:
-            self._report(f"{incarnation} takes back commits: {before} to {commit}")
+            self._report(f"{incarnation} decreases its commit index from {before} to {commit}")
         for index in range(max(before, log.base_index) + 1, min(commit, log.last_index) + 1):
             term = log.term_at(index)
             data = probe.data_at(index)
             seen = (term, crc32(data))
             known = self.committed.setdefault(index, seen)
             if known != seen:
-                self._report(f"{incarnation} commits another entry {index} than others have")
+                self._report(f"{incarnation} commits a different entry {index} than other nodes")
             elif known is seen:
                 self._first_commit(probe, index, term)
                 if data[0] == CONFIG:
                     self._configurations[index] = decode_members(data[1:])
         if commit > log.last_index:
             self._report(
-                f"{incarnation} takes {commit} for committed, and its log ends at {log.last_index}"
+                f"{incarnation} has commit index {commit}, but its log ends at {log.last_index}"
             )
 
     def _first_commit(self, probe: Any, index: int, term: int) -> None:
@@ -140,7 +140,7 @@ class RaftInvariants:
         holders = [voter for voter in voters if self.on_disk(voter, index, term)]
         if 2 * len(holders) <= len(voters):
             self._report(f"{probe._incarnation} commits entry {index} of term {term},"
-                        f" which is on the disks of {holders} only, of {voters}")  # fmt: skip
+                        f" which is on the disks of {holders} only; the voters are {voters}")  # fmt: skip
 
     # --- applying ---------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class RaftInvariants:
             self._report(f"{incarnation} applies entry {index} after {before}")
         known = self.committed.get(index)
         if known is not None and known[1] != crc:
-            self._report(f"{incarnation} applies another entry {index} than is committed")
+            self._report(f"{incarnation} applies an entry {index} other than the committed entry")
 
     def after_apply(
         self, incarnation: str, index: int, machine: Any, digest: Callable[[], str]
@@ -159,7 +159,7 @@ class RaftInvariants:
         known = self._states.setdefault(index, summary)
         if known != summary:
             self._report(
-                f"{incarnation} has another state at entry {index} than others: {summary}, not {known}"
+                f"{incarnation} has a divergent state at entry {index}: {summary}, not {known}"
             )
         if index % DIGEST_EVERY == 0:
             self.digest(incarnation, index, digest())
@@ -171,4 +171,4 @@ class RaftInvariants:
         known = self._digests.setdefault(index, found)
         self.digests_compared += 1
         if known != found:
-            self._report(f"{incarnation} has another digest at entry {index} than others")
+            self._report(f"{incarnation} has a divergent digest at entry {index}")

@@ -167,7 +167,7 @@ def _check_delayed_tasks(count: int, disturb: Callable[[SimNode], None]) -> str:
         world.after_s(7.0, lambda: put("/other", 1, 0))
         simulation.until(8.0)
         ready = len(node.running.applier.machine.queues["/mails"].ready)
-    return "" if ready == count else f"of {count} tasks that are due {ready} have arrived"
+    return "" if ready == count else f"only {ready} of {count} due tasks are ready"
 
 
 def workers_disconnect_during_handoff() -> str:
@@ -211,7 +211,7 @@ def workers_disconnect_during_handoff() -> str:
     received = {name for name, ids in response.items() if ids == [name]}
     connected = {f"w{number}" for number in range(0, WORKERS, 2)}
     if held != received:
-        return f"clients that are gone hold the tasks {sorted(held - received)}"
+        return f"disconnected clients hold the tasks {sorted(held - received)}"
     return (
         ""
         if received >= connected
@@ -257,7 +257,7 @@ def workers_retry_during_handoff() -> str:
         simulation.until(4.5)
         tasks = nodes[0].running.applier.machine.tasks
     lost = [name for name, task in tasks.items() if response.get(name) != task.version]
-    return f"the tasks {lost} are not with the workers that were told to have them" if lost else ""
+    return f"the tasks {lost} are not leased to the workers that received them" if lost else ""
 
 
 def many_workers_wait() -> str:
@@ -288,9 +288,9 @@ def many_workers_wait() -> str:
                 inserted.append(nodes[0].running.applier.index)
                 await asyncio.sleep(0.2)
         if [name for name, _ in received] != ["w0", "w1", "w2", "w3"]:
-            return f"the workers were not served in the order of their coming: {received}"
+            return f"the workers were not served in FIFO order: {received}"
         if [index for _, index in received[:3]] != inserted[:3]:
-            return f"tasks of the entries {inserted} were claimed by later ones: {received}"
+            return f"tasks inserted at indexes {inserted} were claimed only in later entries: {received}"
         is_cheap = claims.call_count == len(inserted) * len(nodes)
         return (
             "" if is_cheap else f"the nodes have applied {claims.call_count} claims for four tasks"
@@ -384,7 +384,7 @@ def _run_client(
         simulation.world.after_s(INJECT_AT_S, lambda: gateway.process.spawn(run))
         simulation.until(seconds)
         return " ".join(
-            [*simulation.cluster.checker.violations, *(verdicts or ["it does not end"])]
+            [*simulation.cluster.checker.violations, *(verdicts or ["the scenario timed out"])]
         ).strip()
 
 
@@ -397,7 +397,7 @@ def a_task_crashes_its_worker() -> str:
         await ask(claim("/a", lease_ms=300))
         await asyncio.sleep(1.0)
         again = (await ask(claim("/a"))).tasks
-        return f"it is claimed again: {again}" if again else ""
+        return f"the task was claimed again: {again}" if again else ""
 
     return _run_client(work, 8.0)
 
@@ -412,7 +412,7 @@ def an_outage_outlasts_a_lease() -> str:
         for node in simulation.cluster.nodes.values():
             node.kill("killed for an outage")
             node.start_later(5.0)
-        return "" if (await ask(renew(target(row)))).renewed else "an outage has ended a lease"
+        return "" if (await ask(renew(target(row)))).renewed else "a lease expired in an outage"
 
     return _run_client(work, 15.0)
 
@@ -438,7 +438,7 @@ async def _renew_after_freeze(simulation: Simulation, ask: Callable[..., Any]) -
         simulation.world.after_s(5.0, node.process.resume)
     if (await ask(claim("/a"))).tasks:
         return "another worker has got the task"
-    return "" if (await ask(renew(target(row)))).renewed else "a freeze has ended a lease"
+    return "" if (await ask(renew(target(row)))).renewed else "a lease expired in a pause"
 
 
 def the_disk_of_the_leader_hangs() -> str:

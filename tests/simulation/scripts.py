@@ -56,7 +56,7 @@ async def vote_waits_for_sync() -> str:
     await group.settle()
     votes = _votes_to(group, "n3", "n1")
     group.stop()
-    return "a vote has left before it was on disk" if votes else ""
+    return "a vote was sent before it was durable" if votes else ""
 
 
 async def node_votes_once_per_term() -> str:
@@ -121,7 +121,7 @@ async def stale_acks_are_ignored() -> str:
     await group.settle()
     is_acknowledged = bool(result.calls)
     group.stop()
-    return "an entry that one disk of five has was acknowledged" if is_acknowledged else ""
+    return "an entry was acknowledged while on only one of five disks" if is_acknowledged else ""
 
 
 async def unmatched_entries_are_not_committed() -> str:
@@ -164,7 +164,7 @@ async def restart_uses_latest_configuration() -> str:
     restarted = group.add("n1", await group.kill("n1"))
     names = [member.id for member in restarted.engine.members]
     group.stop()
-    return "" if "n4" in names else f"a node restarts with {names}, and its log has n4 too"
+    return "" if "n4" in names else f"a node restarts with {names}, but its log also has n4"
 
 
 async def stale_snapshot_is_ignored() -> str:
@@ -202,7 +202,7 @@ async def snapshot_install_keeps_log_suffix() -> str:
     try:
         node.engine.install(index, node.disk.memory.term_at(index), Machine(), group.members)
     except LogEmptiedError:
-        return f"a snapshot of entry {index} has emptied the log, which had more"
+        return f"a snapshot of entry {index} has discarded the entries after it"
     finally:
         group.stop()
     return "" if node.disk.memory.last_index == last else "the log has changed"
@@ -217,7 +217,7 @@ async def isolated_leader_serves_no_read() -> str:
     await group.pass_s(0.5)
     is_answered = read.done()
     group.stop()
-    return "a leader that reaches nobody has answered a read" if is_answered else ""
+    return "an isolated leader has served a read" if is_answered else ""
 
 
 async def follower_read_waits_for_apply() -> str:
@@ -293,7 +293,11 @@ async def unacknowledged_write_has_unknown_outcome() -> str:
     is_set_up = leader.disk.memory.last_index > 1
     group.stop()
     assert is_set_up
-    return "" if code == "outcome_unknown" else f"what may be done ({is_applied}) is called {code}"
+    return (
+        ""
+        if code == "outcome_unknown"
+        else f"an unknown outcome was reported as {code} (applied: {is_applied})"
+    )
 
 
 def compaction_during_sync_keeps_durable_index() -> str:

@@ -139,7 +139,7 @@ class Series:
         known = self._saved_results(seeds)
         self.summaries = list(known.values())
         if known:
-            self._log(f"{len(known)} of {len(seeds)} seeds were run before, and count")
+            self._log(f"{len(known)} of {len(seeds)} seeds were run before; reusing their results")
         waiting = iter([options for options in runs if options.seed not in known])
         total = len(runs)
         began_s = time.monotonic()
@@ -204,9 +204,11 @@ class Series:
         try:
             if job.result.poll():
                 return job.result.recv()
-            reason = f"it did not end in {RUN_WALL_S:.0f} s"
+            reason = f"the run timed out after {RUN_WALL_S:.0f} s"
         except EOFError:
-            reason = f"its process ended without a word, or after {RUN_CPU_S} s of CPU"
+            reason = (
+                f"its process ended without a result: it crashed, or exceeded {RUN_CPU_S} s of CPU"
+            )
         finally:
             self._end(job)
         return Summary(
@@ -237,5 +239,5 @@ class Series:
         done = len(self.summaries)
         violations = sum(bool(summary.violations) for summary in self.summaries)
         left_s = seconds / max(1, done - before) * (total - done)
-        self._log(f"{done} of {total} seeds, {violations} broken,"
-                  f" {seconds / 60:.1f} min gone, about {left_s / 60:.0f} min to go")  # fmt: skip
+        self._log(f"{done} of {total} seeds, {violations} failed,"
+                  f" {seconds / 60:.1f} min elapsed, about {left_s / 60:.0f} min to go")  # fmt: skip

@@ -65,7 +65,7 @@ class Shrinker:
         self._runs += 1
         result = self._run(options)
         if result.violations and (self._accepts_stalls or not _is_only_stalled(result)):
-            self._log(f"still broken: {options.command()}")
+            self._log(f"still fails: {options.command()}")
             return result
         return None
 

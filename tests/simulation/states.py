@@ -61,7 +61,7 @@ STATES: Final = (*_ANY, *_RUNNING)
 IMPOSSIBLE: Final = frozenset(
     {
         (fault, "down")
-        for fault in ("kill", "restart", "pause", "compact", "roll_back", "(an aimed cut hits)")
+        for fault in ("kill", "restart", "pause", "compact", "roll_back", "(power cut during I/O)")
     }
     | {(fault, "starting") for fault in ("restart", "compact", "roll_back")}
     | {("restart", "draining")}

@@ -91,7 +91,7 @@ class Total:
         rows += [(f"seeds of profile {name}", str(self.profiles[name])) for name in self.profiles]
         possible = self.coverage.possible()
         hits = sum(self.coverage.hits[cell] > 0 for cell in possible)
-        rows += [("cells of the table met", f"{hits} of {len(possible)}"),
+        rows += [("(fault, state) pairs covered", f"{hits} of {len(possible)}"),
                  ("virtual seconds", f"{self.virtual_s:.0f}"), ("CPU seconds", f"{self.cpu_s:.0f}"),
                  ("wall seconds of all runs", f"{self.wall_s:.0f}"),
                  ("seeds", str(self.seeds))]  # fmt: skip
@@ -108,7 +108,7 @@ class Total:
     def _failures(self) -> list[str]:
         if not self.violations:
             return ["no violations"]
-        lines = [f"{len(self.violations)} broken:"]
+        lines = [f"{len(self.violations)} failed:"]
         for summary in sorted(self.violations, key=lambda item: item.seed):
             lines += [f"  {summary.command}", *(f"    {text}" for text in summary.violations[:3])]
         return lines

@@ -101,7 +101,7 @@ def test_simulate_can_run_without_faults() -> None:
     result = simulate(Options(6, 3, 8.0, faults=(), clients=(0, 4)))
     assert result.violations == []
     assert result.counts["faults"] == 0
-    assert result.counts["leaderships"] == 1
+    assert result.counts["elected leaders"] == 1
 
 
 @pytest.mark.slow
@@ -121,7 +121,7 @@ def test_feature_clients_catch_a_snapshot_without_used_rate_tokens(
     # A new field changes the generated requests, and with them the first seed that catches the bug.
     runs = (simulate(Options(seed, 3, 15.0, clients=clients)) for seed in range(80, 150))
     violation = next(violation for run in runs for violation in run.violations)
-    assert any(text in violation for text in ("digest", "differs", "has another state"))
+    assert any(text in violation for text in ("digest", "differs", "divergent state"))
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ def test_simulate_reports_client_that_never_gets_response(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(BurstProducer, "step", wait_for_ever)
     (message,) = simulate(Options(1, 3, 4.0, faults=())).violations
-    assert "['c0', 'c1', 'c2', 'c3'] are still at a call" in message
+    assert "['c0', 'c1', 'c2', 'c3'] are still waiting for a response" in message
 
 
 @pytest.mark.weekly
@@ -161,7 +161,7 @@ def test_shrink_minimizes_failing_run() -> None:
         """Fake a run that fails if it includes faults 3 and 7 and client 2."""
         chosen = range(10) if options.faults is None else options.faults
         clients = range(5) if options.clients is None else options.clients
-        violations = ["it is"] if {3, 7} <= {*chosen} and 2 in clients else []
+        violations = ["a violation"] if {3, 7} <= {*chosen} and 2 in clients else []
         planned = [PlannedFault(number, 1.0, "kill") for number in range(10)]
         return Result(options, "", violations, "", [], 100.0, planned, 5, Coverage())
 
@@ -169,5 +169,5 @@ def test_shrink_minimizes_failing_run() -> None:
     smaller = Shrinker(run, lines.append).shrink(run(Options(9, 3, 60.0)))
     assert smaller.options == Options(9, 3, 60.0, faults=(3, 7), clients=(2,))
     assert lines[-1] == (
-        "still broken: scripts/simulate --seed 9 --nodes 3 --minutes 1 --faults 3,7 --clients 2"
+        "still fails: scripts/simulate --seed 9 --nodes 3 --minutes 1 --faults 3,7 --clients 2"
     )

@@ -107,7 +107,7 @@ def test_terminated_series_reports_progress(prelude: str) -> None:
     assert [line.split() for line in process.stdout.splitlines() if "seeds  " in line] == [
         ["seeds", "1"]
     ]
-    assert "cut off: 3 seeds were not run" in process.stdout
+    assert "interrupted: 3 seeds were not run" in process.stdout
 
 
 def test_series_treats_run_without_result_as_failure() -> None:
@@ -119,4 +119,4 @@ def test_series_treats_run_without_result_as_failure() -> None:
         text=True,
     )
     assert "1 ['the simulation failed'" in process.stdout
-    assert "2 ['its process ended without a word" in process.stdout
+    assert "2 ['its process ended without a result" in process.stdout

@@ -107,7 +107,7 @@ def test_stop_loses_nothing_in_a_power_cut_at_any_file_operation() -> None:
         node.disk.cut_at = node.disk.calls + calls
         node.stop()
         index = await_restart(run, node)
-        if not run.cluster.coverage.faults["(an aimed cut hits)"]:
+        if not run.cluster.coverage.faults["(power cut during I/O)"]:
             break
         has_snapshot.add(index > 0)
     assert has_snapshot == {False, True}

@@ -69,7 +69,7 @@ def fuzz(data: bytes) -> None:
     if matching and matching[0].word == "ok":
         check_ok_response(call, matching[0].body, result, error)
     elif not matching or matching[0].rid != CONNECTION_RID:
-        assert error is not None, "a success that nobody told"
+        assert error is not None, "the call succeeded without an ok reply"
         if call.is_write and not replies:
             assert error.code in ("outcome_unknown", "protocol")
 

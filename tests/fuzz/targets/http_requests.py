@@ -64,7 +64,7 @@ def parse_responses(output: bytes) -> list[Response]:
         ]
         size = int(length[0]) if length and not (rest.startswith(b"HTTP/1.1 ") or not rest) else 0
         found.append(Response(status, text, rest[:size]))
-        assert len(rest) >= size, "half an answer"
+        assert len(rest) >= size, "truncated response"
         output = rest[size:]
     return found
 

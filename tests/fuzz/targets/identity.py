@@ -50,7 +50,7 @@ def fuzz(data: bytes) -> None:
     try:
         found = DataDir.open(disk, DIRECTORY).identity
     except (CorruptError, UnsupportedFormatError):
-        assert mode > 1 or content != file_bytes(original), "refused, and undamaged"
+        assert mode > 1 or content != file_bytes(original), "an intact file was refused"
         return
     assert found is not None
     if mode < 2:

@@ -127,8 +127,10 @@ def fuzz(data: bytes) -> None:
     try:
         history.node.open()
     except REFUSED:
-        assert {path: disk.content(path) for path in disk.paths()} == before, "refused, and changed"
-        assert before != written, "refused, and undamaged"
+        assert {path: disk.content(path) for path in disk.paths()} == before, (
+            "a failed recovery changed the files"
+        )
+        assert before != written, "an intact file was refused"
         return
     _check(history, covered)
 
@@ -145,7 +147,7 @@ def _check(history: History, covered: int) -> None:
             missing = [index for index in state if index < first and index > history.dropped]
             if not missing:
                 return
-    raise AssertionError(f"entries {first} to {last} are no state from {covered} on: {held}")
+    raise AssertionError(f"entries {first} to {last} match no state from {covered} on: {held}")
 
 
 def _crafted(source: Source) -> None:

@@ -60,7 +60,7 @@ class Host:
         return "too old" if peer.max_log_format > 1 else ""
 
     def check_rollback(self, peer: PeerIdentity) -> str:
-        return "a lost past" if peer.log_end == (1, 1) else ""
+        return "rolled back" if peer.log_end == (1, 1) else ""
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         assert peer == self.identified_as
@@ -86,7 +86,7 @@ class Host:
         return ""
 
     def on_identified(self, connection: InboundConnection, hello: Hello) -> None:
-        assert not self.identified_as, "twice"
+        assert not self.identified_as, "the peer was identified twice"
         self.identified_as = hello.node_id
 
     def on_closed(self, connection: InboundConnection) -> None:

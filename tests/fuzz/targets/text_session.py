@@ -44,7 +44,7 @@ def replies_of(output: bytes) -> list[Reply]:
     """Parse a server's output, and assert that no reply is truncated."""
     parser = ReplyParser()
     replies = parser.feed(output)
-    assert parser._buffered_bytes == 0, "half a reply"
+    assert parser._buffered_bytes == 0, "truncated reply"
     return replies
 
 
@@ -59,7 +59,7 @@ def _check_request_ids(stream: bytes, replies: list[Reply]) -> None:
         if rid in left:
             left.remove(rid)
         else:
-            assert rid == CONNECTION_RID, f"{rid} was not asked"
+            assert rid == CONNECTION_RID, f"unexpected reply with request id {rid}"
             assert broken or len(requests) > 1 or not requests
 
 

@@ -48,7 +48,7 @@ def _votes(source: Source, disk: VirtualDisk) -> None:
     try:
         found = _opened(disk)
     except CorruptError:
-        assert disk.content(VOTES) != written, "refused, and undamaged"
+        assert disk.content(VOTES) != written, "an intact file was refused"
         return
     assert (found.term, found.voted_for) == last
     again = _opened(disk)  # the first open may have repaired the file

@@ -58,7 +58,7 @@ def test_on_leader_reports_two_leaders_in_one_term(raft, violations):
     raft.on_leader("n2", "n2.1", 4, Log())
     assert violations == []
     raft.on_leader("n1", "n1.2", 3, Log())
-    assert "two leaders of term 3" in violations[0]
+    assert "two leaders in term 3" in violations[0]
 
 
 def test_on_term_reports_decreasing_term(raft, violations):
@@ -74,7 +74,10 @@ def test_on_leader_reports_leader_missing_committed_entries(raft, violations):
     assert violations == []
     raft.on_leader("n3", "n3.1", 3, Log(1))
     raft.on_leader("n4", "n4.1", 4, Log(1, 2))
-    assert ["without entry 2" in violations[0], "another entry 2" in violations[1]] == [True, True]
+    assert ["without entry 2" in violations[0], "entry 2 that differs" in violations[1]] == [
+        True,
+        True,
+    ]
 
 
 def test_on_leader_accepts_late_win_of_old_term(raft, violations):
@@ -109,13 +112,16 @@ def test_on_commit_reports_differing_entries(raft, violations):
     commit(raft, 1, 1, incarnation="n2.1")
     assert violations == []
     commit(raft, 1, 2, incarnation="n3.1")
-    assert "commits another entry 2" in violations[0]
+    assert "commits a different entry 2" in violations[0]
 
 
 def test_on_commit_reports_decrease_or_index_beyond_log(raft, violations):
     raft.on_commit(probe(Log(1)), 1, 0)
     raft.on_commit(probe(Log(1)), 0, 2)
-    assert ["takes back" in violations[0], "its log ends at 1" in violations[1]] == [True, True]
+    assert [
+        "decreases its commit index" in violations[0],
+        "its log ends at 1" in violations[1],
+    ] == [True, True]
 
 
 def test_on_commit_requires_entry_on_majority_of_disks(raft, violations):
@@ -154,7 +160,7 @@ def test_on_restore_requires_membership_as_of_snapshot_entry(raft, violations):
     raft.on_restore("n3.1", 0, THREE[1:])  # it has joined, and starts with the list of then
     assert violations == []
     raft.on_restore("n2.1", 2, THREE)
-    assert "other members" in violations[0]
+    assert "configuration differs" in violations[0]
 
 
 def test_state_check_reports_divergence_after_equal_entries(raft, violations):
@@ -167,7 +173,7 @@ def test_state_check_reports_divergence_after_equal_entries(raft, violations):
     raft.digest("n1.1", 9, "d")
     raft.digest("n2.1", 9, "")
     raft.digest("n3.1", 9, "e")
-    assert ["another state at entry 7" in violations[0], "another digest" in violations[1]] == [
+    assert ["divergent state at entry 7" in violations[0], "divergent digest" in violations[1]] == [
         True,
         True,
     ]
