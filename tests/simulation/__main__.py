@@ -133,7 +133,7 @@ def run(options: argparse.Namespace) -> int:
         log(f"{'trace hash':32} {series.summaries[0].trace_hash}")
     if not is_complete:
         log(f"interrupted: {len(runs) - total.seeds} seeds were not run")
-    if total.violations:
+    if total.failed_runs:
         return 1
     return 0 if is_complete else 2
 

@@ -3,10 +3,6 @@
 from collections.abc import Callable
 
 
-class ViolationError(Exception):
-    """An invariant was violated, so the run can stop."""
-
-
 class Checker:
     """Collects violations, and passes each to ``note``, which adds it to the trace."""
 

@@ -237,7 +237,7 @@ class Series:
 
     def _progress(self, total: int, before: int, seconds: float) -> None:
         done = len(self.summaries)
-        violations = sum(bool(summary.violations) for summary in self.summaries)
+        failed = sum(bool(summary.violations) for summary in self.summaries)
         left_s = seconds / max(1, done - before) * (total - done)
-        self._log(f"{done} of {total} seeds, {violations} failed,"
+        self._log(f"{done} of {total} seeds, {failed} failed,"
                   f" {seconds / 60:.1f} min elapsed, about {left_s / 60:.0f} min to go")  # fmt: skip

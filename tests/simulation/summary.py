@@ -65,7 +65,7 @@ class Total:
         self.counts: Counter[str] = Counter()
         self.profiles: Counter[str] = Counter()
         self.coverage = Coverage()
-        self.violations: list[Summary] = []
+        self.failed_runs: list[Summary] = []
         for summary in summaries:
             self.add(summary)
 
@@ -81,7 +81,7 @@ class Total:
             fault, _, state = pair.partition(_SEPARATOR)
             self.coverage.hits[fault, state] += count
         if summary.violations:
-            self.violations.append(summary)
+            self.failed_runs.append(summary)
 
     def lines(self) -> list[str]:
         """Return the report: the fault coverage table, operations by outcome, totals and violations."""
@@ -106,9 +106,9 @@ class Total:
         return lines
 
     def _failures(self) -> list[str]:
-        if not self.violations:
+        if not self.failed_runs:
             return ["no violations"]
-        lines = [f"{len(self.violations)} failed:"]
-        for summary in sorted(self.violations, key=lambda item: item.seed):
+        lines = [f"{len(self.failed_runs)} failed:"]
+        for summary in sorted(self.failed_runs, key=lambda item: item.seed):
             lines += [f"  {summary.command}", *(f"    {text}" for text in summary.violations[:3])]
         return lines

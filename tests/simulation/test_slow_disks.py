@@ -18,9 +18,8 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
-    monkeypatch.setattr(
-        "tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0
-    )  # the Python client's timeout
+    # Use the Python client's timeout.
+    monkeypatch.setattr("tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0)
     with simulation_environment():
         yield
 

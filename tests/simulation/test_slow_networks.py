@@ -17,9 +17,8 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
-    monkeypatch.setattr(
-        "tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0
-    )  # the Python client's timeout
+    # Use the Python client's timeout.
+    monkeypatch.setattr("tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0)
     with simulation_environment():
         yield
 
@@ -132,6 +131,5 @@ def test_concurrent_writes_take_one_round_trip() -> None:
     for _ in range(100):
         writes.append(insert(run, run.leader(), [b"1"]))
         run.wait(0.005)
-        assert all(
-            statuses == [DONE] for statuses in writes[:-23]
-        )  # 0.12 s old; the disks take some of that
+        # Writes that are 0.12 s old must be done: one round trip, plus time for the disks.
+        assert all(statuses == [DONE] for statuses in writes[:-23])

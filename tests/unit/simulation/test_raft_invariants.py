@@ -1,4 +1,4 @@
-"""Raft's invariants as the simulation checks them: each violation is told."""
+"""Raft's invariants as the simulation checks them: each violation is reported."""
 
 from types import SimpleNamespace
 
@@ -12,10 +12,10 @@ THREE = tuple(Member(name, "", True, "") for name in ("n1", "n2", "n3"))
 
 
 class Log:
-    """A log as the rules look at it: terms of the entries from 1 on."""
+    """A fake log, given by the terms of its entries from index 1."""
 
     def __init__(self, *terms, commands=None):
-        self.memory = self  # of a WAL, which reads from the log in memory
+        self.memory = self  # lets this object also stand in for the WAL
         self.base_index, self._terms = 0, terms
         self._commands = commands or [NOOP] * len(terms)
         self.last_index = len(terms)
@@ -157,7 +157,7 @@ def test_on_restore_requires_membership_as_of_snapshot_entry(raft, violations):
     raft.on_commit(probe(Log(1, 1, commands=commands)), 0, 2)
     raft.on_restore("n2.1", 2, THREE[:2])
     raft.on_restore("n2.1", 1, THREE)
-    raft.on_restore("n3.1", 0, THREE[1:])  # it has joined, and starts with the list of then
+    raft.on_restore("n3.1", 0, THREE[1:])  # a joining node starts with a later configuration
     assert violations == []
     raft.on_restore("n2.1", 2, THREE)
     assert "configuration differs" in violations[0]
