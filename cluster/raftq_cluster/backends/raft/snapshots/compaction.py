@@ -174,10 +174,6 @@ class Compactor:
         if self._task is None and self._is_due():
             self._task = asyncio.create_task(self._guard(self._take_snapshot), name="raft snapshot")
 
-    @property
-    def last_snapshot_bytes(self) -> int:
-        return self._last_bytes
-
     def request_snapshot(self) -> None:
         """Take a snapshot soon, if the state is newer than the last one."""
         self._is_requested = True

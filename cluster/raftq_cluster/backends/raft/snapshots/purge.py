@@ -102,7 +102,7 @@ class Purger:
         """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
         max_bytes = self._room_bytes // 2
-        if max_bytes < min(totals[-1], self._compactor.last_snapshot_bytes):
+        if max_bytes < min(totals[-1], self._compactor.last_bytes):
             return set()
         return set(numbers[: bisect_right(totals, max_bytes)])
 
