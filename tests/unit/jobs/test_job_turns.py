@@ -199,6 +199,46 @@ def test_requeued_job_stays_behind_delayed_one_whose_result_it_takes(app, jobs, 
     assert ran == ["pay", "ship", "pay", "ship"]
 
 
+def test_requeued_job_stays_behind_delayed_one_whose_result_it_takes_indirectly(app, jobs, ran):
+    @app.job(keep="1h", order="strict")
+    async def event(name: str, earlier: Job[None] | None = None) -> None:
+        del earlier
+        ran.append(name)
+
+    @app.job(keep="1h")
+    async def write_invoice(payment: Job[None]) -> None:
+        del payment
+        ran.append("invoice")
+
+    pay = event.options(delay="10s").enqueue("pay")
+    invoice = write_invoice.enqueue(pay)
+    ship = event.enqueue("ship", invoice)
+    jobs.advance("1m")
+    for job in (pay, invoice, ship):
+        job.requeue()
+    jobs.advance("1m")
+    assert ran == ["pay", "invoice", "ship"] * 2
+
+
+def test_strict_job_that_takes_result_of_another_function_keeps_its_place(app, jobs, ran):
+    @app.job(order="strict")
+    async def event(name: str, approval: Job[None] | None = None) -> None:
+        del approval
+        ran.append(name)
+
+    @app.job(keep="1h")
+    async def approve() -> None: ...
+
+    jobs.advance()
+    app.client.pause_group("/shop", "acme")
+    event.options(group="acme").enqueue("pay", approve.options(delay="10s").enqueue())
+    event.options(group="acme").enqueue("ship")
+    jobs.advance("1m")
+    app.client.resume_group("/shop", "acme")
+    jobs.advance()
+    assert ran == ["pay", "ship"]
+
+
 @pytest.mark.parametrize("busy_s", [0, 20])
 @pytest.mark.asyncio
 async def test_strict_jobs_run_by_scheduled_time_whatever_the_backlog(
