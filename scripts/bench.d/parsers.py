@@ -12,7 +12,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from tests.fuzz.test_hostile_sizes import READERS, REFUSALS
+from tests.fuzz.hostile_inputs import READERS, REFUSALS
 
 
 def cpu_ms(read: Callable[[bytes], None], data: bytes) -> float:
