@@ -146,6 +146,11 @@ def test_files_contain_no_machine_specific_paths() -> None:
     assert found == []
 
 
+def test_modules_import_no_helpers_from_test_modules() -> None:
+    pattern = re.compile(r"^\s*from tests\S*\.test_\w+ import", re.MULTILINE)
+    assert [path for path in modules() if pattern.search((ROOT / path).read_text("utf-8"))] == []
+
+
 def test_modules_contain_no_todo_markers() -> None:
     found = [
         f"{path}: {match[0]}"
