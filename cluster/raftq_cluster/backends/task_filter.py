@@ -107,7 +107,7 @@ def _contains(data: bytes, spellings: Iterable[bytes]) -> bool:
             for start in starts
         )
     data = data.lower()
-    for spelling in spellings:  # noqa: SIM110 - ``any`` would double the time of a search
+    for spelling in spellings:
         if data.find(spelling) >= 0:
             return True
     return False
