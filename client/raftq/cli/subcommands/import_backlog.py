@@ -36,7 +36,7 @@ def _check_url(
     urls = re.split(r";(?=\w+://)", text) if text else []  # Celery takes a list of brokers
     if any(not re.fullmatch(_URL, url) or re.search(_STRAY_PERCENT, url) for url in urls):
         raise click.BadParameter(
-            "use SCHEME://USER:PASSWORD@HOST:PORT/NAME, and percent-encode special characters in the password"
+            "use SCHEME://USER:PASSWORD@HOST:PORT/NAME, and percent-encode special characters in each part"
         )
     return text
 
