@@ -4,6 +4,7 @@ Reading past the end yields zeros, so every input is valid, and a shorter input 
 """
 
 from collections.abc import Sequence
+from random import Random
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -56,8 +57,9 @@ class Source:
         return self.take(len(self._data) - self._at)
 
     def chunks(self, data: bytes, maximum: int = 12) -> list[bytes]:
-        """Split ``data`` at positions that the input chooses."""
-        cuts = sorted(self.below(len(data) + 1) for _ in range(self.below(maximum)))
+        """Split ``data`` at positions that the input chooses. If the input is exhausted, ``data`` seeds the choice."""
+        below = Random(data).randrange if self.is_exhausted else self.below
+        cuts = sorted(below(len(data) + 1) for _ in range(below(maximum)))
         return [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
 
 
