@@ -24,7 +24,8 @@ from raftq.jobs.enqueue import PendingJobs, PreparedJob
 from raftq.jobs.handles import Job, ref_of
 from raftq.model.tasks import Insert
 
-MAX_JOBS: Final = 1_000  # per request
+# The maximum number of jobs in one request. A larger batch is sent in several requests.
+MAX_JOBS: Final = 1_000
 
 
 class OpenBatch:
@@ -33,8 +34,10 @@ class OpenBatch:
     def __init__(self, app: JobApp, outer: CollectingBatch | None) -> None:
         self._app = app
         self._outer = outer
-        self._pending: PendingJobs | None = PendingJobs()  # None after the block
-        self._lock = threading.Lock()  # for _pending, because several threads can add jobs
+        # The collected jobs. ``close`` sets this to None when the ``with`` block ends.
+        self._pending: PendingJobs | None = PendingJobs()
+        # Guards ``_pending``, because several threads can add jobs.
+        self._lock = threading.Lock()
 
     def add(self, job: Job[Any], insert: Insert) -> bool:
         """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
@@ -52,7 +55,10 @@ class OpenBatch:
             return True
 
     def has(self, app: JobApp, queue: str, key: str = "") -> bool:
-        """Return whether this batch or an outer one is open for ``app``. With ``key``, it must contain that key too."""
+        """Return whether this batch, or a batch around it, is collecting jobs for ``app``.
+
+        If ``key`` is given, that batch must also contain a job with this queue and key.
+        """
         with self._lock:
             pending = self._pending if self._is_for(app) else None
             if pending is not None and (not key or pending.has_key(queue, key)):
@@ -110,7 +116,8 @@ class Batch:
         current_batch.reset(self._token)
         prepared = self._open.close()
         if error is not None:
-            return []  # ``is_in_batch`` stays set, so that the handles can say why their jobs are missing
+            # Leave ``is_in_batch`` set, so that using a handle later gives an error that mentions the batch.
+            return []
         for job, _ in prepared:
             for ref in (ref_of(job), *ref_of(job).repeats):
                 ref.is_in_batch = False
@@ -165,7 +172,8 @@ class _Unsent:
         self.total = len(prepared)
         self._client = client
         self._requests = [prepared[at : at + MAX_JOBS] for at in range(0, len(prepared), MAX_JOBS)]
-        self._idempotency_key = ""  # for the next request; set after an unknown outcome
+        # The idempotency key of a request whose outcome is unknown, so that its retry can reuse the key. Otherwise "".
+        self._idempotency_key = ""
         # Whether an earlier ``send`` has raised PartialEnqueueError.
         self._was_partly_enqueued = False
 
@@ -206,10 +214,14 @@ class _Unsent:
         return isinstance(error, OutcomeUnknown) and has_several_requests
 
     async def _send_first_request(self, client: AsyncClient) -> None:
-        """Send the first request and remove it. If it is too large or has conflicts, smaller ones take its place."""
+        """Send the first remaining request, and remove it from ``_requests``.
+
+        If the node refuses the request as too large or because of duplicate jobs, queue smaller requests in its place.
+        """
         prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
-        if not self._idempotency_key:  # a retry must be the same request
+        # Skip the lookup in a retry, because new ids would change a request that must stay the same.
+        if not self._idempotency_key:
             await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:
             modified = await send_inserts(
@@ -246,7 +258,8 @@ def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> 
     if error.limit_name != "max_tasks" or error.limit is None:
         return
     for queue, jobs in Counter([insert.queue for _, insert in prepared]).items():
-        is_full_queue = error.detail.endswith(f" {queue}")  # only the error's text names the queue
+        # The error has no field for the full queue, so look for the queue's name at the end of the message.
+        is_full_queue = error.detail.endswith(f" {queue}")
         if is_full_queue and jobs > error.limit:
             refusal = TooLarge(
                 f"the queue {queue} can have {error.limit:,} tasks at most (max_tasks),"

@@ -44,7 +44,7 @@ async def _run_async(
         try:
             if run := batch.begin(context):
                 batch.add(run, await aended_jobs(app, run.parent_ids) if run.parent_ids else {})
-        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+        except Exception as error:  # noqa: BLE001 - the error fails only this job
             call.leave(context, error)
     if not batch.runs:
         return []
@@ -70,7 +70,7 @@ def _run_sync(
         try:
             if run := batch.begin(context):
                 batch.add(run, ended_jobs(app, run.parent_ids) if run.parent_ids else {})
-        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+        except Exception as error:  # noqa: BLE001 - the error fails only this job
             call.leave(context, error)
     if not batch.runs:
         return []
@@ -83,9 +83,10 @@ def _run_sync(
 
 
 class BatchRun:
-    """The runs of the jobs of one batch.
+    """The runs of the jobs that share one call of a batch job function.
 
-    In the order ``strict``, the jobs after the first that does not succeed are released, without counting an attempt.
+    With ``order="strict"``, no job may overtake an earlier job. So if a job does not succeed, the jobs after it go back
+    to the queue, without counting an attempt.
     """
 
     def __init__(self, function: JobFunction[..., Any], call: BatchCall) -> None:
@@ -101,7 +102,10 @@ class BatchRun:
     # --- before the call --------------------------------------------------------------------------
 
     def begin(self, context: Context) -> Run | None:
-        """Return the run of a job, or None if the job leaves the call. Raises like ``Run.early_commit``."""
+        """Create the ``Run`` of one claimed job. Raise ``Reject`` if the job's header is invalid.
+
+        Return None if the job is left out of the function call, because it has expired or must go back to the queue.
+        """
         if not self.runs:
             self._group = context.task.group
         if not self._fits(context.task) or (self._is_strict and self._call.left):
@@ -114,9 +118,10 @@ class BatchRun:
         return run
 
     def _fits(self, task: Task) -> bool:
-        """Return whether the decorator's ``size`` and ``per_group`` allow this task in the call.
+        """Return whether the decorator's ``size`` and ``per_group`` allow adding this task to the function call.
 
-        The node has formed the batch by the queue's settings, which another release may have written.
+        The node has formed the batch by the queue's settings. Another release of the app may have stored different
+        settings, so the worker checks the batch against its own code.
         """
         if self.runs and self._config.batch_per_group:
             is_same_tenant = task.group == self._group and (task.group or self._is_strict)
@@ -125,7 +130,7 @@ class BatchRun:
         return len(self.runs) != self._config.batch_size
 
     def add(self, run: Run, parents: Results) -> None:
-        """Decode the item of a job, and put it into the call."""
+        """Decode a job's argument, and append it to the list of items that the batch function will get."""
         (item,), _ = run.decode_arguments(parents)
         self.runs.append(run)
         self.items.append(item)
@@ -155,9 +160,10 @@ class BatchRun:
         return [run.current_job() for run in self.runs]
 
     def job_for_middlewares(self) -> CurrentJob:
-        """Return the job that middlewares see: the first one, with only the group and headers that all jobs share.
+        """Return the ``CurrentJob`` that represents the whole batch to middlewares.
 
-        This keeps an item from running under the tenant of another item.
+        It is the first job, but has a group or a header only if all jobs in the batch share that value. Otherwise a
+        middleware could run one tenant's item in the context of another tenant.
         """
         job = CurrentJob(self.state())
         for state in self.states() if job.headers else ():
@@ -181,14 +187,14 @@ class BatchRun:
                 continue
             try:
                 run.set_result(result)
-            except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+            except Exception as error:  # noqa: BLE001 - the error fails only this job
                 self._errors[run] = error
 
     @contextmanager
     def failing_on_error(self, run: Run) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - it is the outcome of that job
+        except Exception as error:  # noqa: BLE001 - the error fails only this job
             self._errors[run] = error
 
     def large_runs(self) -> list[Run]:
@@ -214,7 +220,8 @@ def _as_list(returned: Any) -> list[object]:
     results whenever a batch has as many items as it has columns.
     """
     items = returned.tolist() if is_array(returned) else returned
-    is_sequence = isinstance(items, Sequence) or hasattr(items, "tolist")  # such as a Series
+    # The check for ``tolist`` accepts array-like objects, such as a pandas Series.
+    is_sequence = isinstance(items, Sequence) or hasattr(items, "tolist")
     if not is_sequence or isinstance(items, str | bytes | tuple):
         raise TypeError(
             f"the function returned a {type(returned).__name__}: return a list with a result for each item, or None"

@@ -94,7 +94,8 @@ class JobConfig:
     rate_per_group: str | None = None
     burst: int | None = None
     order: Order | None = None
-    batch_size: int | None = None  # these three are set for a batch job, and for no other
+    # The three ``batch_*`` fields are set only for a function with ``@app.batch_job``.
+    batch_size: int | None = None
     batch_wait_ms: int | None = None
     batch_per_group: bool | None = None
     pool: str = DEFAULT_POOL
@@ -102,7 +103,10 @@ class JobConfig:
     is_external: bool = False  # workers do not run the job; a person or another program finishes it
 
     def __post_init__(self) -> None:
-        """Check ``attempts`` now, because a string, say from the environment, would crash the worker at a failure."""
+        """Check the types of ``attempts`` and ``retry_if``.
+
+        A wrong type, such as a string from an environment variable, would otherwise crash the worker when a job fails.
+        """
         if not isinstance(self.attempts, int):
             raise TypeError(f"attempts= must be an integer, 0 for no limit, not {self.attempts!r}")
         if not (self.retry_if is None or callable(self.retry_if)):
@@ -114,7 +118,8 @@ class JobConfig:
 
     def is_retryable(self, error: BaseException | None) -> bool:
         """Return whether a job or step is retried after this error, if it has attempts left. Never raises."""
-        # A Snooze gets here only as a member of an exception group.
+        # These errors are retried whatever ``retry_on`` says. ``Snooze`` is listed because an exception group can
+        # contain it; this method is never called for a ``Snooze`` that was raised alone.
         if isinstance(error, RetryError | WorkTimeoutError | Snooze):
             return True
         if type(error) is ExceptionGroup:
@@ -123,7 +128,7 @@ class JobConfig:
             return False
         try:
             return self.retry_if is None or bool(self.retry_if(error))
-        except Exception as broken:  # noqa: BLE001 - the attempt needs an outcome
+        except Exception as broken:  # noqa: BLE001 - a bug in retry_if must not escape
             error.add_note(f"it is not retried, because retry_if has raised {broken!r}")
             return False
 
@@ -251,6 +256,7 @@ def _schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Sched
     """Return the schedule that the options ``schedule`` and ``timezone`` describe, or None if there is none."""
     if not isinstance(schedule, Schedule):
         return None if schedule in ("", None) else Schedule(schedule, timezone)
-    if timezone != "UTC":  # the default of ``@app.job``
+    # "UTC" is the default, so any other value means that the user has passed ``timezone=``.
+    if timezone != "UTC":
         raise ValueError("give the time zone to raftq.Schedule(…), not to @app.job")
     return schedule

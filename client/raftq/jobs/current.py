@@ -20,7 +20,8 @@ from raftq.model.tasks import Modification, Task
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# The limit on the progress as JSON. A node with a full store refuses to grow a task by much more.
+# The maximum size of a job's progress as JSON. A node whose store is full lets a task grow by only 400 bytes, so this
+# limit ensures that the progress can still be saved there.
 MAX_PROGRESS_BYTES: Final = 300
 
 
@@ -92,8 +93,8 @@ class CurrentJob(MigrationHints):
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        # Skip a run's first write if it repeats the stored progress. A write counts as a sign of life, and would hide a
-        # polling job that makes no progress.
+        # If a run's first assignment only repeats the progress of an earlier run, do not store it. A write counts as
+        # progress, so a job that reports the same value in every run would never appear to be stuck.
         is_first = not self._state.channel.has_progressed
         if not (is_first and text == msgspec.json.encode(self._header.get(job_state.PROGRESS))):
             self._state.store(job_state.PROGRESS, encoded)
@@ -103,8 +104,8 @@ class CurrentJob(MigrationHints):
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Thread-safe, and never blocks.
 
         Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be
-        stored, the run does not succeed. Each further run begins with a ``retry`` event, unless the last one has set
-        its :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
+        stored, the run does not succeed. Each further run begins with a ``retry`` event, unless the previous run has
+        set its :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -140,13 +141,13 @@ class CurrentJob(MigrationHints):
     def then(self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
 
-        It inherits this job's headers, and its ``group`` and ``priority`` unless its options name others.
+        The follow-up inherits this job's headers. It also inherits ``group`` and ``priority``, unless you set them with
+        ``options``.
 
-        The follow-up can have the key of this job. If this job has ``keep``, that needs ``replace=True``, or it is a
-        duplicate. If another caller has replaced this job meanwhile, that replacement runs instead of the follow-up.
-
-        For any other key, the rules of ``enqueue`` apply when this job finishes. So the returned handle cannot tell
-        whether it is a duplicate of another job.
+        The follow-up can reuse this job's key. If this job has ``keep``, also pass ``replace=True``; otherwise the
+        follow-up is dropped as a duplicate. If another caller has replaced this job meanwhile, that replacement runs
+        instead of the follow-up. Any other key is checked as in ``enqueue``, but only when this job finishes. So the
+        returned handle cannot tell whether the follow-up is a duplicate.
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.

@@ -51,7 +51,8 @@ class AppState:
         """The ``url`` argument of the app. None means ``RAFTQ_URL``, or a node on this machine."""
         self.log_level: int | None = None
         self.middlewares: list[Callable[[Any], Any]] = []
-        self.pool_resources: list[tuple[str, str, Any]] = []  # the pool, the name and the resource
+        # The resources that workers open at startup, as tuples of (worker pool, resource name, resource).
+        self.pool_resources: list[tuple[str, str, Any]] = []
         self.header_hooks: list[HeaderHook] = []
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
@@ -81,7 +82,7 @@ class AppState:
 
 
 class JobApp(Protocol):
-    """What jobs use of their app."""
+    """The part of the ``App`` interface that this package needs."""
 
     path: str
     _state: AppState
@@ -95,7 +96,7 @@ class JobApp(Protocol):
 
 def app_state(app: JobApp) -> AppState:
     """Return the internal state of an app."""
-    return app._state  # noqa: SLF001 - the accessor
+    return app._state  # noqa: SLF001 - other modules get the private field only here
 
 
 def log_level_of(function: "JobDefinition") -> int | None:
@@ -104,7 +105,10 @@ def log_level_of(function: "JobDefinition") -> int | None:
 
 
 class CallOptions(TypedDict, total=False):
-    """The arguments of ``JobFunction.options``, converted. An option that is not set is missing."""
+    """The arguments of ``JobFunction.options``, with times converted to numbers.
+
+    Options that are not set have no key.
+    """
 
     key: str
     replace: bool
@@ -121,17 +125,22 @@ class CallOptions(TypedDict, total=False):
 
 
 class JobSpec:
-    """What the decorator has declared about a function. The copies that ``options`` returns share it."""
+    """A job function's decorator options and argument codec.
+
+    ``JobFunction.options`` returns copies of the function, which all share one ``JobSpec``.
+    """
 
     is_workflow: ClassVar[bool] = False
 
     def __init__(self, config: JobConfig, arguments: Arguments) -> None:
         self.config = config
         self.arguments = arguments
-        self.has_warned_of_own_key = False  # see ``RunState._drop_duplicate``
+        # Whether ``RunState._drop_duplicate`` has warned that a job enqueued its own key with other arguments. That
+        # warning is logged only once for each function.
+        self.has_warned_of_own_key = False
 
     def final_insert(self, insert: Insert) -> Insert:
-        """Return the insert for a call. A workflow adds its own rules here."""
+        """Return the insert of a new job unchanged. The subclass for workflows overrides this to adjust the insert."""
         return insert
 
 
@@ -149,12 +158,12 @@ class JobDefinition(Protocol):
 
 def spec_of(function: JobDefinition) -> JobSpec:
     """Return the configuration and the argument codec of a function."""
-    return function._spec  # noqa: SLF001 - the accessor
+    return function._spec  # noqa: SLF001 - other modules get the private field only here
 
 
 def options_of(function: JobDefinition) -> CallOptions:
     """Return what ``options`` has set on this copy of a function."""
-    return function._options  # noqa: SLF001 - the accessor
+    return function._options  # noqa: SLF001 - other modules get the private field only here
 
 
 def kept_for_ms(function: JobDefinition) -> int | None:
@@ -184,7 +193,8 @@ class ActiveRun(Protocol):
 
     def current_job(self) -> Any: ...
 
-    # These two methods return one item for each job of a batch. ``state`` returns the first job's state.
+    # In a batch job, several jobs share one function call. ``states`` and ``current_jobs`` then return one item for
+    # each job, while ``state`` returns only the first job's state.
     def states(self) -> Sequence[RunningJob]: ...
 
     def current_jobs(self) -> Any: ...
@@ -201,7 +211,7 @@ class CollectingBatch(Protocol):
 current_batch: Final = ContextVar[CollectingBatch | None]("raftq_batch", default=None)
 """The batch of the innermost open ``with`` block."""
 awaiting_loop: Final = ContextVar[AbstractEventLoop | None]("raftq_awaiting_loop", default=None)
-"""Within an ``async`` method of a handle, the loop of its caller."""
+"""While an ``async`` method of ``Job`` runs, the event loop of the code that awaits the method."""
 active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=None)
 
 

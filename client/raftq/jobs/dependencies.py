@@ -21,8 +21,10 @@ from raftq.worker.outages import through_outages
 
 R_co = TypeVar("R_co", covariant=True)
 
-QUEUE: Final = "queue"  # in the encoded form of a job argument: the queue of its function
-RECHECK_DELAY: Final = "10s"  # the delay if a job is claimed before its argument jobs have ended
+# A job that is passed as an argument is encoded as a dict. This key of that dict holds the job's queue.
+QUEUE: Final = "queue"
+# If a job is claimed before the jobs among its arguments have ended, it is tried again after this delay.
+RECHECK_DELAY: Final = "10s"
 
 Results: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The ``Task.result`` of ended jobs, by job id."""
@@ -51,7 +53,8 @@ def reference(job: Job[Any]) -> dict[str, str]:
     Raises:
         JobNotFound: the job's result is not kept.
     """
-    # An ``EndedJob`` was found in the done queue, so it is kept, whatever its function says.
+    # Skip the check for an ``EndedJob``. Its result has already been read from the cluster, so the result is kept even
+    # if the function has no ``keep``.
     if kept_for_ms(job.function) is None and not isinstance(job, EndedJob):
         raise JobNotFound(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
     return {JOB: ref_of(job).id, QUEUE: job.function.queue}
@@ -66,15 +69,16 @@ def referred_job(
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
     stored = results.read(ended[document[JOB]])
-    # Reject at once if an external job's result has the wrong type, because waiting for a deploy would not help.
+    # The result of an external job comes from a person or another program, so a deploy would not fix a wrong type.
+    # Reject the running job at once in that case, instead of letting it wait for compatible code.
     if owner is not None and spec_of(owner).config.is_external:
         try:
             spec_of(owner).arguments.decode_result(*stored, memo and memo.within("declared "))
         except TypeError as error:
             raise Reject(f"the job {document[JOB]} has a wrong {error}; requeue it first") from None
     if owner is None:  # the job belongs to another app
-        # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
-        # ``type``, because importing ``JobFunction`` would be a cycle.
+        # A job handle needs a ``JobFunction`` with the job's queue, so create a placeholder that is never registered or
+        # run. Get the class with ``type()``, because importing ``JobFunction`` here would be circular.
         config = replace(spec_of(function).config, keep_ms=None, schedule=None, is_external=True)
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)

@@ -21,7 +21,7 @@ PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
 
 class PendingJobs:
-    """Jobs that are enqueued together: each key only once, and each job behind its dependencies."""
+    """Jobs that will be enqueued together. Jobs with the same key are merged, and each job follows its dependencies."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, PreparedJob] = {}
@@ -73,7 +73,7 @@ class PendingJobs:
 
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Enqueue a job. If it is a duplicate, its handle becomes that of the existing job."""
+    """Enqueue a job. If its key is already in use, point the handle ``job`` at the existing job instead."""
     await look_up_dependencies(client, [job])
     (receipt,) = (await send_inserts(client, [resolved(job, insert)])).inserted
     record_outcome(job, receipt)
@@ -95,7 +95,11 @@ async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) ->
 
 
 def resolved(job: Job[Any], insert: Insert) -> Insert:
-    """Return the insert with the current ids of the job's dependencies."""
+    """Return the insert with the current ids of the job's dependencies.
+
+    A dependency's id can change after the insert was prepared, for example if the dependency turns out to duplicate an
+    existing job.
+    """
     dependencies = ref_of(job).dependencies
     if not dependencies:
         return insert
@@ -110,13 +114,20 @@ def resolved(job: Job[Any], insert: Insert) -> Insert:
 
 
 def never_duplicate(insert: Insert) -> Insert:
-    """Return a copy of the insert that fails instead of being deduplicated, for a request that relies on its id."""
+    """Return a copy of the insert that fails if its key is in use, instead of resolving to the existing job.
+
+    Use this if other parts of the same request refer to the insert's id.
+    """
     rules: dict[str, KeyRule] = {"keep": "fail", "replace_failed": "replace_failed_or_fail"}
     return replace(insert, if_key_exists=rules.get(insert.if_key_exists, insert.if_key_exists))
 
 
 def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
-    """Return the inserts for one request, which the node refuses if a dependency among them is a duplicate."""
+    """Return the inserts that enqueue these jobs in one request.
+
+    A job whose key is in use is not inserted, so its dependents in the request would wait for an id that does not
+    exist. The insert of a job with dependents therefore makes the whole request fail if the key is in use.
+    """
     awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
     return [
@@ -128,19 +139,23 @@ def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
 async def without_existing(
     client: AsyncClient, prepared: Sequence[PreparedJob], refusal: DependencyError
 ) -> list[PreparedJob]:
-    """Return the jobs of a refused request that remain to be enqueued. Duplicates get the ids of the existing jobs."""
+    """Return the jobs to send again after a node has refused a request because some of its jobs already exist.
+
+    A dry run finds the ids of the existing jobs, and the handles of the duplicates get these ids.
+    """
     ids = {part.id for part in refusal.failed}
     refused = [(job, insert) for job, insert in prepared if insert.id in ids]
     probes = [replace(insert, after=(), after_needs="end") for _, insert in refused]
     try:
         tasks = (await client.modify(inserts=probes, dry_run=True)).inserted if probes else []
     except DependencyError as error:
-        # An earlier attempt has inserted these jobs, and its idempotency key has expired.
+        # The ids themselves exist: an earlier try of this request has inserted the jobs, and the node has since
+        # forgotten the idempotency key. So do not send these jobs again.
         ids = {part.id for part in error.failed}
     else:
         for (job, _), task in zip(refused, tasks, strict=True):
             record_outcome(job, task)
-        # Send those jobs again whose keys have become free since the refusal.
+        # If the dry run returns a job's own id, the job's key has become free since the refusal. Send that job again.
         ids -= {task.id for task in tasks}
     return [(job, insert) for job, insert in prepared if insert.id not in ids]
 

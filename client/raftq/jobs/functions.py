@@ -79,8 +79,10 @@ R = TypeVar("R")
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
-MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
-# The maximum number of enqueued jobs that a run remembers. ``check_may_wait`` refuses to wait for these jobs.
+# The maximum number of jobs that one job can wait for. A request can name 1,000 tasks, and the job itself is one.
+MAX_AFTER: Final = 999
+# A running job remembers the ids of the jobs that it enqueues, so that ``check_may_wait`` can refuse to wait for them.
+# It remembers at most this many ids, to bound its memory.
 MAX_ENQUEUED_IDS: Final = 10_000
 _SCHEDULE_OPTIONS: Final = {"key", "group", "priority", "keep_ms", "expires_ms", "history"}
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
@@ -109,7 +111,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self._spec = JobSpec(config, (ItemArguments if config.batch_size else Arguments)(function))
         self._spec.arguments.is_external = config.is_external
         self.name = queue.rpartition("/")[2]
-        self._options: CallOptions = {}  # set by options(), for the jobs that this copy enqueues
+        # ``options()`` returns a copy of this object in which this field holds the options for new jobs.
+        self._options: CallOptions = {}
 
     def __repr__(self) -> str:
         return f"JobFunction({self.queue!r})"
@@ -235,9 +238,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
         """Return a handle for the job with this id, or with this key. Sends no request.
 
-        A handle by key looks the job up at each call, so it follows the key from one job to the next. It finds the
-        oldest one that has not ended, or else the latest. ``cancel``, ``result`` and ``after=`` include a waiting
-        replacement.
+        Several jobs can use one key over time, so a handle by key looks the job up at each call. It finds the oldest
+        job that has not ended, or the latest job if all have ended. If a job with ``replace=True`` is waiting for the
+        key, ``cancel``, ``result`` and ``after=`` include that job.
         """
         if id is not None and key is None:
             return self._handle_class(self, id)
@@ -365,7 +368,7 @@ def handle_of(
     function: JobFunction[..., R], id_: str, *, key: str, is_replacement: bool = False
 ) -> Job[R]:
     """Return a handle for a task of a function: a ``Job``, or the subclass for a workflow."""
-    handle_class = function._handle_class  # noqa: SLF001 - the accessor
+    handle_class = function._handle_class  # noqa: SLF001 - the class is in this module
     return handle_class(function, id_, key=key, is_replacement=is_replacement)
 
 
@@ -385,7 +388,11 @@ def enqueue_prepared(job: Job[R], insert: Insert) -> Job[R]:
 
 
 def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
-    """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
+    """Enqueue a prepared job in one of three ways. The caller must await the return value if it is awaitable.
+
+    With ``connection=``, insert the job in that database transaction. Otherwise let an open batch or the running job
+    collect it for later (``_try_defer``). If neither does, send the job to a node now.
+    """
     refuse_workflow_body()
     app = job.function.app
     connection = options_of(job.function).get("connection")
@@ -394,8 +401,9 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     if connection is not None and insert.after:
         raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
     if connection is not None and not is_in_memory(app):
-        # The cluster detects a duplicate only after the commit, so the handle looks the job up by key. A job with a
-        # group keeps its id instead, because another tenant's job could hold the key.
+        # The cluster finds out only after the commit whether the key is in use, so the new id may never exist. Make the
+        # handle look the job up by key instead. Do not do so for a job with a group, because the lookup could find
+        # another tenant's job.
         ref_of(job).is_by_key = bool(job.key) and not insert.group
         return _insert_in_transaction(connection, insert)
     bridge = bridge_of(app.client)
@@ -449,7 +457,8 @@ def prepare(
     ref.dependencies = dependencies
     if job.is_replacement:
         _check_replacement(options)
-    # Send these options with each job, because the function's record may be missing or from another release.
+    # Send ``keep`` and ``expires`` with each job. Workers also store them in the cluster for the whole function, but
+    # those values may be missing or come from another release.
     keep_ms = kept_for_ms(function)
     expires_ms = options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
@@ -513,10 +522,11 @@ def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds | Non
 def _encode_arguments(
     function: JobFunction[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Job[Any]]]:
-    """Return the arguments as the value of a task, its header, and the parents by id: the jobs among the arguments.
+    """Encode the arguments of a call. Return the task's value, the job header, and the parents by id.
 
-    A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
-    decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
+    A parent is a job that is passed as an argument. Its parameter needs the type hint ``Job``, or a worker could not
+    decode it. ``Arguments.encode`` decodes each argument again as a check. So a parent lacks the hint if
+    ``encode_hook`` sees it and ``decode_hook`` does not.
     """
     arguments = spec_of(function).arguments
     if (scalars := arguments.encode_scalars(args, kwargs)) is not None:
@@ -566,7 +576,10 @@ def _check_replacement(options: CallOptions) -> None:
 
 
 def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task) -> Insert:
-    """Return the insert of a child or follow-up with the options of ``parent``, unless it names its own."""
+    """Return the insert of a child or follow-up job, with the group, priority and history option of ``parent``.
+
+    An option that was set with ``function.options()`` takes precedence over the inherited value.
+    """
     options = options_of(function)
     headers = dict(insert.headers or {})
     if "history" not in options and parent.headers.get(HISTORY_HEADER) == "off":
@@ -580,9 +593,10 @@ def with_inherited(insert: Insert, function: JobFunction[..., Any], parent: Task
 
 
 def _new_id() -> str:
-    """Return 20 hex digits: 3 that count eighths of a second, and 17 random ones.
+    """Return a job id of 20 hex digits: 3 from the clock, in eighths of a second, and 17 random digits.
 
-    So jobs that are enqueued together share a few pages of the history's index (``scripts/bench history``).
+    The time prefix makes jobs that are enqueued together sort next to each other. Recording them then touches only a
+    few pages of the job history's index (``scripts/bench history``).
     """
     return ((int(time.time() * 8) % 16**3).to_bytes(2) + os.urandom(9)).hex()[1:21]
 
@@ -600,8 +614,8 @@ def _stored_group(group: object) -> str:
 def stored_key(key: object) -> str:
     """Return a job's key as its task stores it.
 
-    A key that a node would refuse becomes its beginning, which ``key_prefix`` can match, and its SHA-256 hash.
-    The TypeScript package must store the same text.
+    A node refuses a key that is too long or contains NUL. Such a key is replaced by its beginning plus its SHA-256
+    hash. The beginning is kept so that ``key_prefix`` can still match. The TypeScript package must store the same text.
 
     Raises:
         ValueError: the key is empty. Otherwise all jobs whose key is missing by accident would be the same job.
@@ -617,9 +631,10 @@ def stored_key(key: object) -> str:
 
 
 def _try_defer(job: Job[Any], insert: Insert) -> bool:
-    """Hand a job to the running job or to the open batch, and return whether one of them took it.
+    """Try to hand a new job to the running job or to the open batch, to be enqueued later. Return whether that worked.
 
-    The running job takes a job with its own key, and enqueues it at its end, unless ``keep`` makes it a duplicate.
+    The running job takes the new job only if both have the same queue and key. The new job then becomes a follow-up;
+    see ``RunState.add_follow_up``.
     """
     if (run := active_run.get()) is not None:
         current = run.state()
@@ -633,7 +648,10 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
 
 
 def _running_job(queue: str, key: str) -> RunningJob | None:
-    """Return the calling job, or a job of its batch, if that job has this queue and key."""
+    """Return the running job if it has this queue and key, otherwise None.
+
+    In a batch job, search all jobs of the call.
+    """
     run = active_run.get()
     if run is None or not key:
         return None

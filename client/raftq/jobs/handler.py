@@ -1,7 +1,7 @@
 """The handler with which a worker runs the jobs of a function: it calls the middlewares and the function.
 
-Everything here exists twice, for ``def`` and for ``async def``. What both share is in :mod:`raftq.jobs.runs`,
-which describes the methods of ``Run``. The name of each ``async`` twin ends in "_async".
+Most functions here have one version for ``def`` jobs, and one with the suffix "_async" for ``async def`` jobs. The
+logic that both versions share is in :mod:`raftq.jobs.runs`.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             if middlewares:
                 async with around_async(run.current_job(), middlewares):
                     await _call_async(function, run)
-            else:  # saves the time to create a ``CurrentJob``
+            else:  # without middlewares, avoid the cost of creating a ``CurrentJob``
                 await _call_async(function, run)
         finally:
             active_run.reset(token)
@@ -126,7 +126,10 @@ def is_async_middleware(middleware: Middleware) -> bool:
 
 
 def reason_of(cancelled: asyncio.CancelledError) -> BaseException:
-    """Turn a cancellation by timeout into ``WorkTimeoutError``, so that middlewares see it as in a ``def`` job."""
+    """Return the ``WorkTimeoutError`` behind a cancellation, or the cancellation itself if it has another cause.
+
+    Middlewares thus see the same timeout error for an ``async def`` job as for a ``def`` job.
+    """
     reason = cancelled.args[0] if cancelled.args else None
     if isinstance(reason, WorkTimeoutError):
         return reason.with_traceback(cancelled.__traceback__)

@@ -79,7 +79,8 @@ WAIT_S: Final = 20  # how long one request waits for a job to change
 # The minimum timeout for the first read of ``result``, so that timeout=0 works.
 FIRST_READ_S: Final = 1.0
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
-# If a key looks like an id, someone has probably written job(ID) for job(id=ID).
+# Matches a key that looks like a job id. The caller has then probably written job(ID) instead of job(id=ID), so the
+# "not found" error suggests that.
 _KEY_LIKE_AN_ID: Final = re.compile(r"[0-9a-f]{20}")
 
 
@@ -141,7 +142,8 @@ def awaitable_method(
         loop = asyncio.get_running_loop()
 
         async def run(client: AsyncClient) -> T:
-            awaiting_loop.set(loop)  # needs no reset, because this call has its own task
+            # The context variable needs no reset, because this coroutine runs in its own asyncio task.
+            awaiting_loop.set(loop)
             return await method(self, client, *args, **kwargs)
 
         result = await bridge_of(app.client).arun(run)
@@ -156,7 +158,11 @@ def awaitable_method(
 async def job_not_found(
     client: AsyncClient, id_: str, queues: Container[str], default: str
 ) -> JobNotFound:
-    """Return the error for a missing job. Its message is ``default``, unless recent events show the job's end."""
+    """Return the error for a job that does not exist.
+
+    If the node's recent events show that a worker has ended the job, the message says when. Otherwise the message is
+    ``default``.
+    """
     with suppress(RaftqError):  # best effort
         events = (await client.task_events(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
@@ -182,10 +188,13 @@ class JobRef:
         self.has_id = not is_by_key
         # The jobs that this job waits for, by the ids that they had when it was prepared.
         self.dependencies: dict[str, JobRef] = {}
-        self.repeats: list[JobRef] = []  # later handles with the same key in the same request
+        # If several jobs in one batch have the same key, only one job is sent. This lists the references of the later
+        # jobs, which must get the same id as this reference.
+        self.repeats: list[JobRef] = []
         # True while the job waits in ``with app.batch()``. It stays True if that block raises.
         self.is_in_batch = False
-        self.start: Insert | None = None  # see ``Workflow.with_start``
+        # Set by ``Workflow.with_start``: the insert that starts the workflow along with a signal or an update.
+        self.start: Insert | None = None
 
     def found(self, id_: str) -> None:
         """Record the id from a response."""
@@ -210,9 +219,10 @@ class JobRef:
         return any(dependency.is_by_key for dependency in self.dependencies.values())
 
     async def look_up(self, client: AsyncClient, *, is_latest: bool = False) -> Task | None:
-        """Return the task that holds the key, and record its id. Return None if there is none, or for a handle by id.
+        """Return the task that holds this reference's key, and record the task's id.
 
-        With ``is_latest``, prefer a replacement that is still waiting.
+        Return None if no task has the key, or if this reference is by id. With ``is_latest``, return the newest task
+        with the key, which may be a replacement that waits for the running job to end.
         """
         tasks = await client.tasks(self.function.queue, key=self.key) if self.is_by_key else []
         if not tasks:
@@ -266,7 +276,10 @@ class Job(MigrationHints, Generic[R_co]):
         """The key with which the job was enqueued or looked up, or ""."""
         self._ref = JobRef(function, id_, key, is_by_key=is_by_key)
         self.is_new = True
-        """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
+        """False if a job with this key already existed.
+
+        Always True with ``connection=``, because a duplicate is then detected only after the transaction commits.
+        """
         self.is_replacement = is_replacement
         """Whether the job was enqueued with ``replace=True``: it replaces the job with its key, or runs after it."""
 
@@ -345,8 +358,8 @@ class Job(MigrationHints, Generic[R_co]):
         """Cancel the job, even while it runs. Return False if it had already ended.
 
         Its worker stops the function within half of the lease. Until the function has ended, the job keeps its key and
-        still counts towards ``max_running=``. It is then kept for its ``keep``, or else for an hour. The jobs that need
-        its success are cancelled too.
+        still counts towards ``max_running=``. The job is then kept for its ``keep``, or for an hour if ``keep`` is not
+        set. The jobs that need its success are cancelled too.
         """
         return await self._ref.cancel(client)
 
@@ -386,9 +399,11 @@ class Job(MigrationHints, Generic[R_co]):
     def stream(self, after: int = 0) -> Iterator[StreamEvent]:
         """Yield the job's output as it is emitted, after the cursor ``after``. The last event is ``"end"``.
 
-        It waits without a limit, and continues through outages without gaps or duplicates. A handle by key follows the
-        use of the key that it finds first. It accepts only cursors from a handle by key, which identify that use.
-        The output stays readable for at least five minutes after the end.
+        The iterator waits without a time limit, and continues through outages without gaps or duplicates. The output
+        stays readable for at least five minutes after the job ends.
+
+        A handle from ``function.job(key)`` streams the job that it finds first, even if a later job reuses the key. It
+        accepts only cursors that came from such a handle, because only these cursors identify their job.
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
@@ -407,12 +422,15 @@ class Job(MigrationHints, Generic[R_co]):
                 yield event
 
     async def _reader(self, after: int, client: AsyncClient) -> StreamReader:
-        """Return a reader for the job's stream. Refuse the id of another function's task, to protect its output."""
+        """Return a reader for the job's output.
+
+        Raise ``JobNotFound`` if the id belongs to another function's task, so that this handle cannot read that output.
+        """
         try:
             task = await self._fetch_task(client)
         except JobNotFound as missing:
             error = await job_not_found(client, self._ref.id, [self.function.queue], missing.detail)
-            # With ``ended_at``, the job has just finished without output, which is not an error.
+            # If ``ended_at`` is set, the job has just finished without output and was deleted. Return a reader anyway.
             if not error.ended_at:
                 raise
         else:
@@ -426,7 +444,9 @@ class Job(MigrationHints, Generic[R_co]):
         )
 
     async def _stream_cursor(self, client: AsyncClient) -> int:
-        """Return the cursor at the end of the output so far. Get it before a signal, to stream only what follows.
+        """Return the cursor at the current end of the job's output.
+
+        To stream only the output that follows a signal, get this cursor before you send the signal.
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
@@ -458,7 +478,7 @@ class Job(MigrationHints, Generic[R_co]):
         task = None
         try:
             async with asyncio.timeout(max(timeout_s, FIRST_READ_S)):
-                task = await self._wait_for_change(client, None)  # any version will do
+                task = await self._wait_for_change(client, None)  # None: do not wait
             async with asyncio.timeout_at(deadline):
                 while self._must_wait(task):
                     task = await self._wait_for_change(client, task)
@@ -497,8 +517,12 @@ class Job(MigrationHints, Generic[R_co]):
         return result
 
     async def _wait_for_change(self, client: AsyncClient, last_seen: Task | None) -> Task:
-        """Wait for a version of the job newer than ``last_seen``. Once the job was found, retry through outages."""
-        # A workflow changes at each wake-up, but only its end matters here.
+        """Wait for a version of the job's task that is newer than ``last_seen``, and retry through outages.
+
+        If ``last_seen`` is None, read the current version, and do not retry.
+        """
+        # A workflow's task changes each time the workflow wakes up, but only its end matters here. So ``while_in``
+        # tells the node to keep waiting while the task is in the function's queue.
         is_workflow = last_seen is not None and spec_of(self.function).is_workflow
         while_in = self.function.queue if is_workflow else ""
         while True:
@@ -548,7 +572,11 @@ class Job(MigrationHints, Generic[R_co]):
         return task
 
     async def _fetch_current(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the job that holds the key. A waiting read follows the job found last, unless that was replaced."""
+        """Read the task that currently holds this handle's key.
+
+        With ``newer_than``, wait for a change of the task that was found last time. Look the key up again only if that
+        task is gone or was replaced.
+        """
         if wait_options.get("newer_than", -1) >= 0:
             with suppress(NotFound):
                 known = await client.task(self._ref.id, **wait_options)
@@ -576,11 +604,11 @@ class Job(MigrationHints, Generic[R_co]):
 
 def ref_of(job: Job[Any]) -> JobRef:
     """Return the internal state of a handle."""
-    return job._ref  # noqa: SLF001 - the accessor
+    return job._ref  # noqa: SLF001 - other modules get the private field only here
 
 
 async def _external_job_hint(client: AsyncClient, app: JobApp) -> str:
-    """Return the advice for a test in which an external job is waiting, or ""."""
+    """Return advice to append to a test's timeout error if a job with ``external=True`` is waiting; otherwise ""."""
     for function in app.functions.values():
         if spec_of(function).config.is_external and await client.peek(function.queue, limit=1):
             patch = f'mock.patch.object({function.name}, "function", …)'

@@ -18,7 +18,7 @@ _log: Final = logging.getLogger("raftq.worker")
 
 
 def result_for_history(result: object) -> dict[str, object]:
-    """Describe a job's result for its record. Never raises: a result is truncated or omitted instead."""
+    """Encode a job's result for the job history. Truncate a large result, and omit one that cannot be encoded."""
     try:
         text = json.encode(encode(result, "the result"))
     except Exception as error:  # noqa: BLE001 - encoding runs the code of the result's class
@@ -30,16 +30,18 @@ def result_for_history(result: object) -> dict[str, object]:
         return {"omitted": reason[:_MAX_REASON_CHARS].encode(errors="replace").decode()}
     if len(text) <= MAX_FIELD_BYTES:
         return {"value": Raw(text)}
-    start = text[: MAX_FIELD_BYTES // 2 - 1].decode(errors="ignore")  # escaping can double its size
+    # Keep only half of the limit, because this JSON text is stored as a string, and escaping can double its size.
+    start = text[: MAX_FIELD_BYTES // 2 - 1].decode(errors="ignore")
     return {"value": start, "truncated": True}
 
 
 async def write_retention(
     client: AsyncClient, rows: Iterable[Settings], queue: str, history_ms: int
 ) -> bool:
-    """Store ``history=`` as a queue setting if ``rows`` has another value, because queue settings take precedence.
+    """Make sure that no queue setting in ``rows`` overrides the function's ``history=`` with another retention.
 
-    That needs the permission ``admin``. After a refusal, log it and return False: jobs must run without a history too.
+    If a setting does, store ``history_ms`` as the queue's own setting, which needs the permission ``admin``. If the
+    node refuses, log a warning and return False, because the worker must run its jobs anyway.
     """
     try:
         if _retention_ms(rows, queue) not in (None, history_ms):
@@ -51,7 +53,7 @@ async def write_retention(
 
 
 def warn_about_retention(error: RaftqError, pattern: str, retention_ms: int) -> None:
-    """Log that the history of some queues may not have this retention, and how to set it."""
+    """Warn that the history retention could not be set for ``pattern``, and show the command that sets it."""
     _log.warning(
         "cannot set the retention of the job history: %s. An administrator can: raftq queues set '%s' --history %s",
         error,
@@ -61,7 +63,10 @@ def warn_about_retention(error: RaftqError, pattern: str, retention_ms: int) -> 
 
 
 def _retention_ms(rows: Iterable[Settings], queue: str) -> int | None:
-    """Return the ``history_ms`` of the most specific pattern that matches a queue and has one."""
+    """Return the history retention that the settings in ``rows`` give a queue, or None.
+
+    The most specific pattern wins.
+    """
     matching = [
         (row.pattern == queue, len(row.pattern), row.history_ms)
         for row in rows

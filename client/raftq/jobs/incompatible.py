@@ -14,15 +14,19 @@ from raftq.model.tasks import Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.exceptions import IncompatibleCode, NoCompatibleCode, Reject
 
-# How long a job may stay incompatible; a deploy is over by then.
+# A job whose arguments match no worker's code is dead-lettered after this long. Any deploy should be over by then.
 MAX_INCOMPATIBLE_MS: Final = 3_600_000
-# The first retry delay; later ones equal the time spent incompatible.
+# The bounds of the delay before an incompatible job is tried again. Within these bounds, the delay equals the time for
+# which the job has been incompatible, so it doubles with each try.
 INCOMPATIBLE_PAUSE_MS: Final = 1_000
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 
 
 def refuse_workflow(function: JobDefinition, task: Task) -> None:
-    """Raise TypeError if a job function is given the task of a workflow, whose steps it would repeat."""
+    """Raise TypeError if the task was started as a workflow.
+
+    Running it as a plain job would repeat its finished steps.
+    """
     if task.kind == "workflow":
         raise TypeError(f"{function.name} was started as a workflow, but is a job here")
 
@@ -33,8 +37,11 @@ def incompatible_pause_ms(incompatible_ms: int) -> int:
 
 
 def incompatible_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
-    """Return the exception that releases or dead-letters an incompatible job. ``error`` is the mismatch."""
-    # No version of the code accepts a value that is not a dict, so waiting would not help.
+    """Return the exception to raise for a job whose arguments do not match this worker's code, as ``error`` describes.
+
+    The exception either returns the job to its queue for another worker, or dead-letters the job.
+    """
+    # Arguments are always stored as a dict. No deploy can make another value valid, so reject the job at once.
     if not isinstance(job.task.value, dict):
         return Reject(str(error))
     incompatible_ms = job_state.incompatible_ms(job.task)

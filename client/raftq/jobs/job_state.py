@@ -24,7 +24,8 @@ from raftq.wire.names import RESERVED_HEADER_PREFIX, done_queue
 State: TypeAlias = JobState
 
 _UNIQUE_BYTES: Final = 16
-JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
+# A job that is passed as an argument is encoded as a dict. This key of that dict holds the job's id.
+JOB: Final = "#job"
 # Reasons for ``Task.cancelled``.
 EXPIRED: Final = "no worker started it in time"
 
@@ -34,7 +35,8 @@ JOBS: Final = "jobs"  # the ids of the jobs among the arguments
 PROGRESS: Final = "progress"  # the header field that the job's function sets
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
-INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
+# This field says since when the job's arguments have not matched the workers' code, in ms since the epoch.
+INCOMPATIBLE_SINCE: Final = "incompatible_since"
 TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 
 
@@ -42,17 +44,23 @@ TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 
 
 def is_failed_child(task: Task) -> bool:
-    """Return whether a job has failed and has passed its error to its workflow. Only reads set ``task.state``."""
+    """Return whether a job is a workflow's child that has failed and has passed its error to the workflow.
+
+    ``task`` must come from a read request, because other responses do not set ``task.state``.
+    """
     return bool(task.cancelled) and task.state == "failed"
 
 
 def is_decided(task: Task, queue: str) -> bool:
-    """Return whether a job has finished or was cancelled. A dead letter can still be requeued."""
+    """Return whether a job has finished or was cancelled. A dead-lettered job does not count, as it can be requeued."""
     return task.queue == done_queue(queue) or bool(task.cancelled)
 
 
 def has_failed(task: Task) -> bool:
-    """Return whether a job has the error of a failed run. Being incompatible does not count, nor does a failed step."""
+    """Return whether ``task.err`` comes from a failed run of the job.
+
+    The field is also set if the arguments do not match a worker's code, or if a workflow step fails. Neither counts.
+    """
     return bool(task.err) and task.reason_code not in ("incompatible", "step_failed")
 
 
@@ -69,7 +77,10 @@ def app_headers(task: Task) -> dict[str, str]:
 
 
 def unique_id(task: Task) -> str:
-    """Return an id that is the same for all runs of a job, even if a program has chosen the task's id and reuses it."""
+    """Return an id that is unique to a job, and the same for all its runs.
+
+    The creation time is included, because a program that chooses its own task ids can reuse an id for a later job.
+    """
     text = f"{task.id}\n{task.created}"
     return blake2b(text.encode(), digest_size=_UNIQUE_BYTES).hexdigest()
 
@@ -83,19 +94,23 @@ def without_fields(header: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 
 def base_header(task: Task) -> dict[str, Any]:
-    """Return the header to which a run adds its progress: the claimed one without the temporary fields."""
+    """Return a copy of the task's job header without ``TEMPORARY_FIELDS``."""
     return without_fields(task.job_header, *TEMPORARY_FIELDS)
 
 
 def final_header(task: Task) -> dict[str, Any] | None:
-    """Return the header for a job that fails or is over, without temporary fields; None if it can stay as it is."""
+    """Return the header to store when a job fails or ends: the current header without ``TEMPORARY_FIELDS``.
+
+    Return None if the header has no such field, and so needs no update.
+    """
     return None if task.job_header.keys().isdisjoint(TEMPORARY_FIELDS) else base_header(task)
 
 
 def completion(task: Task, result: object = UNSET, function_keep_ms: int | None = None) -> Change:
     """Return the change that finishes a job.
 
-    The node uses ``function_keep_ms`` only if no worker could store the function's ``keep`` in the cluster.
+    ``function_keep_ms`` is the function's ``keep``, sent as a fallback. Workers normally store that option in the
+    cluster when they start, and the node then uses the stored value.
     """
     return Change(
         id=task.id,
@@ -110,16 +125,22 @@ def completion(task: Task, result: object = UNSET, function_keep_ms: int | None 
 
 
 def cancellation(task: Task, reason: str, code: ReasonCode) -> Change:
-    """Return the change with which its worker ends a job as cancelled."""
+    """Return the change that a worker commits to end a job as cancelled."""
     return task.change(delay=0, cancel=reason, reason_code=code, job_header=final_header(task))
 
 
 def incompatible_ms(task: Task) -> int:
-    """Return for how long a job has been incompatible. ``task`` must be the task as it was claimed."""
+    """Return for how long the job's arguments have not matched the workers' code.
+
+    ``task`` must come from the claim, because its ``modified`` serves as the current time.
+    """
     since_ms = decode_header(task.job_header).incompatible_since
     return 0 if since_ms is None else task.modified - since_ms
 
 
 def incompatible_header(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the header for an incompatible job. ``fields`` has those that this run has set."""
+    """Return a header that records since when the job's arguments have not matched the workers' code.
+
+    ``fields`` are the header fields that this run has set. They are included too.
+    """
     return {**task.job_header, INCOMPATIBLE_SINCE: task.modified - incompatible_ms(task), **fields}

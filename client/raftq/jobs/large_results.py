@@ -11,11 +11,15 @@ from raftq.jobs.serialization.records import SCALARS, has_more_parts
 
 T = TypeVar("T")
 
-MAX_PARTS_ON_LOOP: Final = 5_000  # items and fields; about 10 ms of work
+# A result with more nested items and fields than this is encoded in a thread. Encoding this many takes about 10 ms.
+MAX_PARTS_ON_LOOP: Final = 5_000
 
 
 async def encode_without_blocking(encode: Callable[[object], T], result: object) -> T:
-    """Return ``encode(result)``. A cancellation is ignored: the function has ended, so its result counts."""
+    """Return ``encode(result)``, computed in a thread if the result is large.
+
+    Ignore a cancellation meanwhile, because the job's function has already succeeded and its result must not be lost.
+    """
     if type(result) in SCALARS or not _is_large(result):
         return encode(result)
     # Use a new thread, because jobs may occupy all threads of the default executor.

@@ -72,7 +72,7 @@ CALL_OPTION_NAMES: Final = (
     "history",
     "connection",
 )
-"""A copy of the keywords of ``JobFunction.options``, which cannot be imported here because it imports this module."""
+"""The keywords of ``JobFunction.options``. They are repeated here, because importing that class would be circular."""
 FUNCTION_EQUIVALENTS: Final = _split_keys(
     {
         "delay send kiq perform_async perform_later defer defer_async": "enqueue(…), or await aenqueue(…)",
@@ -200,7 +200,8 @@ def hint_for_call(unknown: str) -> str:
     )
     if equivalent is None:
         return ""
-    is_call_option = equivalent.partition("=")[0] in CALL_OPTION_NAMES  # it begins like "delay="
+    # The equivalent is a keyword of ``options()`` if its text starts with such a keyword, as in "delay=".
+    is_call_option = equivalent.partition("=")[0] in CALL_OPTION_NAMES
     if not is_call_option:
         return f"; in raftq it is {equivalent}"
     return f"; options go before the call, as options(…).enqueue(…): this one is {equivalent}"

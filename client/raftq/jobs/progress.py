@@ -29,7 +29,10 @@ class _List(list[Any]):
 
 
 def read_only(value: Any) -> Any:
-    """Return a copy of a JSON value that raises ``TypeError`` if it is changed. A copy of the result can be changed."""
+    """Return a copy of a JSON value whose dicts and lists raise ``TypeError`` if they are changed in place.
+
+    A deep copy of the returned value has ordinary, mutable dicts and lists again.
+    """
     if isinstance(value, dict):
         return _Dict({name: read_only(item) for name, item in value.items()})
     return _List(map(read_only, value)) if isinstance(value, list) else value

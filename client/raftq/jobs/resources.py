@@ -34,8 +34,9 @@ class Resource(Generic[T]):
     def __init__(self, function: Callable[[], Iterator[T]]) -> None:
         self._open = contextmanager(function)
         self._name = getattr(function, "__name__", "")
-        self._lock = threading.Lock()  # held during an opening
-        # By process id, because a forked child must neither use nor close the connection of its parent.
+        self._lock = threading.Lock()  # held while a thread opens the resource
+        # The open resource, keyed by process id, because a forked process must neither use nor close the resource of
+        # its parent process.
         self._opened: dict[int, tuple[T, ExitStack, Context]] = {}
 
     def __call__(self) -> T:
@@ -43,8 +44,9 @@ class Resource(Generic[T]):
         while (opened := self._opened.get(os.getpid())) is None:
             errors: list[BaseException] = []
             thread = threading.Thread(target=self._try_to_open, args=(errors,), daemon=True)
-            # In the main thread, open the resource directly. The worker never interrupts that thread, and it may hold
-            # an import lock on which another thread would deadlock.
+            # A helper thread opens the resource, so that interrupting the job does not interrupt the opening. The main
+            # thread opens it directly: the worker never interrupts the main thread, and a helper could deadlock on an
+            # import lock that the main thread holds.
             if threading.current_thread() is threading.main_thread():
                 self._try_to_open(errors)
             else:
@@ -65,7 +67,7 @@ class Resource(Generic[T]):
                 context = Context()
                 self._opened[pid] = (context.run(stack.enter_context, self._open()), stack, context)
                 atexit.register(self._close)
-        except BaseException as error:  # noqa: BLE001 - the caller raises it, unless it has timed out
+        except BaseException as error:  # noqa: BLE001 - ``__call__`` raises it, if still waiting
             _log.warning("cannot open the resource %s: %r", self._name, error)
             errors.append(error)
         finally:
@@ -124,15 +126,16 @@ class AsyncResource(Generic[T]):
                 with suppress(asyncio.CancelledError):
                     await asyncio.Event().wait()
                 if holder := asyncio.current_task():
-                    # The task still counts as cancelling. From Python 3.13 on, a TaskGroup in the resource's cleanup
-                    # code could pass that cancellation on, and so interrupt the rest of the cleanup.
+                    # Clear the cancellation that was just suppressed. Otherwise, from Python 3.13 on, a TaskGroup in
+                    # the resource's cleanup code could raise it again and interrupt the cleanup.
                     holder.uncancel()
         except Exception as error:
             if opened.done():  # the error came after the opening; let the event loop log it
                 raise
             opened.set_exception(error)
         finally:
-            opened.cancel()  # has no effect unless the opening was cancelled
+            # If this task was cancelled before the resource was open, wake the jobs that wait for it.
+            opened.cancel()
             del self._opened[opened.get_loop()]
 
 

@@ -30,7 +30,8 @@ from raftq.worker.calls.handlers import Context, HandlerFunction, channel_of
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.outcomes.completions import with_lists
 
-# The limits leave room for the job's own task with its result, and for the rest of the request.
+# A job's follow-ups and other changes are sent in the request that finishes the job. So one operation of that request
+# is reserved for the job's own task, and ``_OWN_BYTES`` for the request's other fields.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
 _OWN_BYTES: Final = 4096
 
@@ -38,7 +39,7 @@ _log: Final = logging.getLogger("raftq.worker")
 
 
 class FinalCommitSize:
-    """The size of a job's final commit, apart from the change of its own task."""
+    """Adds up the follow-ups and other changes in the request that finishes a job, to enforce its size limits."""
 
     def __init__(self) -> None:
         self._operations = 0
@@ -111,7 +112,8 @@ class RunState:
         self._follow_ups = enqueue.PendingJobs()
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
-        self._ending = Modification()  # the argument of ``final_commit``
+        # The change that ends the job's own task. ``final_commit`` saves it here, in case the commit must be rebuilt.
+        self._ending = Modification()
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether the job is dead-lettered after this error."""
@@ -121,21 +123,21 @@ class RunState:
         return spec_of(self._function).config.is_final(reason, self.attempt)
 
     def store(self, name: str, value: object) -> None:
-        """Set a header field, and let the worker write it. The next run finds it there.
+        """Set a field of the job's header, and let the worker write it to the cluster, where the next run finds it.
 
-        An adapter's field must grow by less than 100 bytes, because the progress may take 300 of the 400 bytes by which
-        a task can grow on a full node.
+        A node whose store is full lets a task grow by only 400 bytes, and the progress may take 300 of them. So any
+        other field, such as that of an adapter for another library, must grow by less than 100 bytes.
         """
         self.header[name] = self.new_fields[name] = value
         self.channel.change_contents(job_header=self.new_header())
 
     def new_header(self) -> dict[str, Any]:
         """Return the header to store, with the fields that this run has set."""
-        # Copy it first, because another thread of the function may add a field.
+        # Iterate over a copy of the header, because a thread that the job has started may add a field meanwhile.
         return job_state.without_fields(dict(self.header), *job_state.TEMPORARY_FIELDS)
 
     def after_commit(self, callback: Callable[[Any, BaseException | None], None]) -> None:
-        """Set the run's ``HandlerChannel.after_commit``."""
+        """Register a callback that the worker calls in a thread once it has committed the outcome of this run."""
         channel_of(self.context).after_commit = callback
 
     def emit(self, chunk: object) -> None:
@@ -148,7 +150,8 @@ class RunState:
             if self._keeps_key() and not job.is_replacement:
                 self._drop_duplicate(job, insert)
                 return
-            # The final commit frees this job's key, so "replace" could only delete another caller's replacement.
+            # The follow-up need not replace this job, whose key is freed in the same commit. So do not use the rule
+            # "replace", which could delete a job that another caller has enqueued with this key meanwhile.
             insert.if_key_exists = "replace_failed"
         if ref_of(job).waits_for_key():
             raise MisuseError(
@@ -157,8 +160,8 @@ class RunState:
         inherited = job_state.app_headers(self.task)
         own = dict(insert.headers or {})
         if spec_of(self._function).config.batch_size:
-            # In a batch, inherited headers win, because ``@app.headers`` does not see this job's context, and may
-            # return a default tenant.
+            # In a batch job, let the inherited headers override the headers from ``@app.headers``. That hook cannot
+            # tell which job of the batch is enqueuing, so it may return a default, such as the wrong tenant.
             insert.headers = own | inherited
         else:
             insert.headers = inherited | own
@@ -166,15 +169,19 @@ class RunState:
         self._follow_ups.add(job, insert)
 
     def _keeps_key(self) -> bool:
-        """Return whether ``keep`` makes this job hold its key after its end.
+        """Return whether this job has ``keep``, and so still holds its key after it has ended.
 
-        The worker has to check this, because a node would give the key to a follow-up in the final commit.
+        A follow-up with the same key is then a duplicate. The worker has to detect that itself, because a node accepts
+        such a follow-up in the commit that ends the job.
         """
         keep_ms = self.task.keep_ms or spec_of(self._function).config.keep_ms or 0
         return keep_ms > 1  # a node stores ``keep=0`` as 1 ms
 
     def _drop_duplicate(self, job: Job[Any], insert: Insert) -> None:
-        """Make the handle refer to this job. Warn if a delay or other arguments suggest that it should run again."""
+        """Drop a follow-up that duplicates the running job, and point its handle ``job`` at the running job.
+
+        Warn if the follow-up has a delay or different arguments, because the caller then probably expects another run.
+        """
         if conflict := key_conflict(insert.queue, insert.key, insert.group, self.task.group):
             raise InvalidRequest(conflict)
         ref_of(job).id = self.id
@@ -183,7 +190,8 @@ class RunState:
         if insert.delay or insert.at or insert.after:
             self._warn_of_duplicate("for later")
         elif not spec.has_warned_of_own_key and self._has_other_arguments(insert):
-            # One warning is enough, because a crawler that passes a depth relies on such duplicates.
+            # Warn only once for each function, because this can be intended. For example, a crawler may find its own
+            # URL again and enqueue it with another ``depth`` argument.
             spec.has_warned_of_own_key = True
             self._warn_of_duplicate("with other arguments")
 
@@ -216,15 +224,16 @@ class RunState:
     def final_commit(self, ending: Modification | None) -> Modification | None:
         """Return the modification that finishes the job, or None if the task only has to be deleted.
 
-        ``ending`` moves the task to the done queue, or deletes it with a result. If there are follow-ups, this
-        also tells the worker what to do if their keys are taken.
+        ``ending`` is the part for the job's own task: it moves the task to the done queue, or deletes the task with a
+        result. This method adds the follow-ups and the other changes that the function has asked for.
         """
         follow_ups = self._follow_ups.prepared()
         if not follow_ups and not self._modifications:
             return ending
         self._ending = ending or Modification()
         if any(insert.key for _, insert in follow_ups):
-            # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
+            # If the commit fails because a follow-up's key is in use, the worker calls ``_resolve`` and commits the
+            # modification that it returns.
             self.channel.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
         return self._commit(follow_ups)
 
@@ -246,9 +255,10 @@ class RunState:
         return Modification(**merged_fields)
 
     async def _resolve(self, _task: Task, error: DependencyError) -> Modification:
-        """Return the commit without the follow-ups that are duplicates, and with the ids of the existing jobs instead.
+        """Rebuild a refused commit without the follow-ups whose keys are already in use.
 
-        Called if a follow-up's key is in use and others depend on it; see :func:`raftq.jobs.enqueue.inserts_of`.
+        The node refuses a commit in which other follow-ups depend on such a duplicate
+        (:func:`raftq.jobs.enqueue.inserts_of`). In the new commit, they depend on the existing job instead.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
         return self._commit(await bridge_of(self._function.app.client).arun(ask))

@@ -46,12 +46,15 @@ class Run:
 
     def __init__(self, function: JobFunction[..., Any], task: Task, context: Context) -> None:
         self._function = function
-        self._task = task  # as it was claimed, so ``task.modified`` is the time of the claim
+        # The task as the claim returned it, so ``task.modified`` is the time of the claim.
+        self._task = task
         self._context = context
         self._header = decode_header(task.job_header)
         self._is_kept = job_state.is_kept(task, spec_of(function).config.keep_ms)
-        self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
-        self._result: object = UNSET  # for the done queue, the parent and the history
+        # Empty until ``_objects`` creates the run's state and ``CurrentJob`` on first use.
+        self._created: list[tuple[RunState, CurrentJob]] = []
+        # The function's encoded return value, which the final commit sends. UNSET if there is nothing to send.
+        self._result: object = UNSET
         self.parent_ids = self._header.jobs
         """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self._result_bytes = 0
@@ -78,8 +81,8 @@ class Run:
     def _objects(self) -> tuple[RunState, CurrentJob]:
         """Return the run's state and ``CurrentJob``. They are created on demand, because few functions need them.
 
-        Threads that the function has started can call this too. If two create the objects at once, both append them and
-        then use the first ones, so no lock is needed.
+        Threads that the function has started can call this too. If two threads create the objects at once, both append
+        a pair to ``_created`` and then use the first pair, so no lock is needed.
         """
         if not self._created:
             state = RunState(self._function, self._task, self._context)
@@ -87,9 +90,10 @@ class Run:
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
-        """Return a cancellation if the job has waited for compatible code beyond its ``expires``; otherwise None.
+        """Return a commit that cancels the job if it has expired while waiting for compatible code; otherwise None.
 
-        The cluster expires all other jobs. It cannot expire an incompatible job, whose timer restarts at each release.
+        Normally the cluster enforces ``expires``. But workers keep returning a job to its queue while its arguments do
+        not match their code, and each return restarts the cluster's timer. So the worker checks that case itself.
 
         Raises:
             Reject: the header is invalid.
@@ -106,11 +110,11 @@ class Run:
         return Modification(changes=[job_state.cancellation(task, job_state.EXPIRED, "expired")])
 
     def decode_arguments(self, parents: Results) -> tuple[list[Any], dict[str, Any]]:
-        """Return the positional and keyword arguments. ``parents`` has the results of the parents.
+        """Return the positional and keyword arguments. ``parents`` has the results of the jobs passed as arguments.
 
-        If the arguments do not match this worker's code, the job is marked as incompatible, and waits for another
-        worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared. If a validator refuses one, the
-        job is rejected, because waiting would not help.
+        If the arguments do not match this worker's code, raise an error that makes the job wait for another worker
+        (:mod:`raftq.jobs.incompatible`). If a validator refuses an argument, raise ``Reject``, because waiting would
+        not help.
         """
         function = self._function
         try:
@@ -124,7 +128,8 @@ class Run:
             raise Reject(f"an argument is invalid: {error}") from error
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
-        # The arguments match now, so clear the ``incompatible_since`` mark, which ``base_header`` leaves out.
+        # If an earlier worker could not decode the arguments, it has set ``incompatible_since``. This worker could, so
+        # store the header without that field.
         if self._header.incompatible_since is not None:
             channel_of(self._context).change_contents(job_header=job_state.base_header(self._task))
         return arguments
@@ -161,7 +166,10 @@ class Run:
             raise Reject(f"the function has run, but {error}") from error
 
     async def check_result_size(self, client: AsyncClient) -> None:
-        """Check that the node accepts a large result, while the middlewares can still see an error."""
+        """Raise ``Reject`` if the result exceeds the node's size limit.
+
+        The handler calls this before the commit, so that middlewares can still see the error.
+        """
         calls = calls_of(client)
         limits = await calls.learn_limits()
         try:
@@ -172,7 +180,8 @@ class Run:
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.
 
-        A job without ``keep`` is deleted rather than completed, because its result may be truncated.
+        The result of a job without ``keep`` may have been truncated for the history. Such a job is deleted explicitly,
+        because completing it could keep that truncated result for readers.
         """
         ending = None
         if self._is_kept:

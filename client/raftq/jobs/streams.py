@@ -20,7 +20,8 @@ from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # the backoff between reads during an outage
-# The number of positions in a stream. A cursor adds a 16-bit hash above them, and still fits a JavaScript number.
+# Positions in a stream are below this number. A cursor can have a 16-bit hash of the job's id in the bits above the
+# position. With 36 bits for the position, the cursor still fits the 53 bits of a JavaScript integer.
 _POSITIONS: Final = 2**36
 
 
@@ -28,7 +29,7 @@ def encode_chunk(chunk: object) -> Raw:
     """Return the JSON of a chunk, so that later changes of the object have no effect. Raises as ``CurrentJob.emit``."""
     try:
         text = encode_payload(encode(chunk, "the chunk"))
-        # Check the nesting now, because the node would refuse the whole batch for one such chunk.
+        # Check the nesting now. Chunks are sent in batches, and one too deeply nested chunk would fail its whole batch.
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except (InvalidRequest, MalformedError, TooLarge) as error:
         raise ValueError(f"the chunk cannot be emitted: {error}") from None
@@ -36,9 +37,9 @@ def encode_chunk(chunk: object) -> Raw:
 
 
 def first_cursor_of(id_: str) -> int:
-    """Return the offset that a handle by key adds to the stream positions of this task.
+    """Return the offset that a handle from ``function.job(key)`` adds to stream positions to form its cursors.
 
-    It is derived from the id, so that a cursor is not accepted for another job with the same key.
+    The offset is a hash of the task's id. So a reader can refuse the cursor of another job that had the same key.
     """
     return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 

@@ -1,4 +1,4 @@
-"""``as_completed``: wait for many jobs by polling their ids. A waiting request for each would overload a node."""
+"""``as_completed``: wait for many jobs by polling them in batches. One long poll per job would overload a node."""
 
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
@@ -45,7 +45,8 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
     """The iterator that ``as_completed`` returns. An error or a cancellation during a poll loses no job."""
 
     def __init__(self, jobs: Iterable[J], timeout_s: float) -> None:
-        self._pending = dict(enumerate(jobs))  # by position, because a handle can be listed twice
+        # The jobs that have not been yielded yet. They are keyed by position, because a handle can be listed twice.
+        self._pending = dict(enumerate(jobs))
         self._total = len(self._pending)
         self._ended: list[int] = []
         self._deadline = SYSTEM_CLOCK.monotonic() + timeout_s
@@ -82,7 +83,7 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
         raise TimeoutError(f"{left} of {self._total} jobs have not ended yet, such as {job}{hint}")
 
     def _plan_polls(self) -> Iterator[tuple[JobApp, dict[int, J]]]:
-        """Yield the jobs for each poll, pass after pass, until the time is up."""
+        """Yield the app and the jobs for each poll, cycling through the pending jobs until the timeout expires."""
         apps = dict.fromkeys(job.function.app for job in self._pending.values())
         tests = [test for app in apps if (test := app_state(app).in_memory)]
         last_end_at = now = SYSTEM_CLOCK.monotonic()

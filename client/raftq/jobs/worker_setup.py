@@ -40,14 +40,14 @@ from raftq.worker.worker import Worker, control_of
 
 
 class WorkerApp(JobApp, Protocol):
-    """What a worker uses of an app."""
+    """The part of the ``App`` interface that a worker needs."""
 
     @property
     def functions(self) -> Mapping[str, JobFunction[..., Any]]: ...
 
 
 class _WorkflowSpec(Protocol):
-    """What a worker uses of a ``WorkflowSpec``. This package cannot import ``raftq.workflows``."""
+    """The part of ``WorkflowSpec`` that a worker needs. It is a protocol, as this package cannot import that class."""
 
     def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
 
@@ -110,7 +110,11 @@ def worker_of(
 def _select(
     apps: Sequence[WorkerApp], only: Collection[str] | None, pools: Collection[str]
 ) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
-    """Return the functions to run, each with its app, and the functions whose records to store, by queue."""
+    """Select a worker's functions, and return two collections.
+
+    The list has the functions that the worker runs, each with its app. The dict has, by queue, the functions whose
+    options and schedules the worker stores in the cluster.
+    """
     _check_pools(apps, pools)
     functions = _functions_of(apps)
     selected = functions.keys() if only is None else _selected_queues(apps, only, pools)

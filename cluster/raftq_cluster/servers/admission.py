@@ -21,8 +21,9 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas.tenants import Quotas, Reservation
 from raftq_cluster.service.refusals import over_limit, refusal_of
 
-MAX_ANONYMOUS_BODY_BYTES: Final = 16 * 2**10  # a sign-in with a long refresh token fits
-# A larger body can take milliseconds to decode, so its request is scheduled round-robin with other clients'.
+# The body limit for requests without a token. It is large enough for a sign-in with a long refresh token.
+MAX_ANONYMOUS_BODY_BYTES: Final = 16 * 2**10
+# A body above this size can take milliseconds to decode, so clients take turns to have such bodies decoded.
 LARGE_BODY_BYTES: Final = 32 * 2**10
 
 Charge: TypeAlias = Callable[[str], Refused | None]
@@ -41,7 +42,9 @@ class AdmissionControl:
         self._authenticator = authenticator
 
     def admit(self, secret: str, charge: Charge) -> TokenSession:
-        """Authenticate a token, charge the connection to it, and return the service with its permissions.
+        """Authenticate a token, and return a session whose service has the token's permissions.
+
+        ``charge`` is called to count the connection against the token's connection quota.
 
         Raises:
             Refusal: ``unauthenticated``; ``too_busy``: the token has too many connections; ``unavailable``: the
@@ -55,7 +58,9 @@ class AdmissionControl:
     def new_body(
         self, service: ServiceApi, memory: Reservation, *, may_be_large: bool = False
     ) -> "RequestBody":
-        """Return the buffer for the body of a request that was admitted to ``service``, or is :attr:`anonymous`.
+        """Return a buffer for a request's body, with the size limit that applies to the client.
+
+        ``service`` comes from :meth:`admit`, or is :attr:`anonymous` for a request without a token.
 
         Only a caller that decodes a large body in a thread (``protocol.large_values``) may pass ``may_be_large``.
         """
@@ -73,7 +78,10 @@ class AdmissionControl:
 
 
 class RequestBody:
-    """Collects the body of one request within a size limit, and charges it to ``memory``, which the caller releases."""
+    """Collects the body of one request within a size limit.
+
+    The body's size is added to the reservation ``memory``. The caller must release that reservation.
+    """
 
     __slots__ = ("_charged_bytes", "_data", "_limit_name", "_max_bytes", "_memory")
 

@@ -62,9 +62,9 @@ class LimitedConnection(Hashable, Protocol):
         ...
 
     def turn_away(self) -> None:
-        """Answer the pending requests and close, if the client may do better on another node.
+        """Answer the pending requests and close the connection, so that the client reconnects to another node.
 
-        Called while this node cannot serve.
+        This is called while the node cannot serve. A connection may stay open if the outage does not affect its client.
         """
         ...
 
@@ -108,7 +108,7 @@ class ConnectionLimits(Generic[T]):
         return len(self._refused) <= MAX_REFUSED
 
     def is_crowded(self) -> bool:
-        """Return whether more than half of the limit is in use."""
+        """Return whether more than half of the allowed connections are in use."""
         return 2 * self.served > self._slots.total
 
     def warnings(self) -> list[str]:
@@ -173,7 +173,10 @@ class ConnectionLimits(Generic[T]):
             self.all_closed.set()
 
     def sweep(self, now_s: float) -> None:
-        """Check the deadlines of every connection. During an outage, turn clients away."""
+        """Check the deadlines of every connection.
+
+        If this node cannot serve, close connections so that clients move on.
+        """
         for connection in [*self._served, *self._refused]:
             connection.sweep(now_s)
         for connection in [*self._served] if self.has_outage() else ():

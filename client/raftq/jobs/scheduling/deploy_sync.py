@@ -48,10 +48,15 @@ from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq.wire.queue_settings import Settings
 
-CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
-PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between probes, across all workers
-MAX_MISSED_PROBES: Final = 4  # after that, the current code counts as gone
-MAX_SEEN: Final = 20  # how many digests a doc lists
+# How often a worker compares its code with the function records that are stored in the cluster.
+CHECK_INTERVAL_S: Final = 60.0
+# A worker with older code probes whether any worker still runs the current code; see the module docstring. This is the
+# minimum time between two probes for a function, across all workers.
+PROBE_INTERVAL_MS: Final = 50_000
+# After this many unanswered probes, no worker is assumed to run the current code, and the older code takes over.
+MAX_MISSED_PROBES: Final = 4
+# How many code versions, each identified by a digest, a function's record remembers.
+MAX_SEEN: Final = 20
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 
@@ -63,7 +68,8 @@ _RESETS: Final = {
     "history_ms": "inherit",
 }
 
-# For each function, some of the queue settings that its code declares.
+# Maps a function to queue settings from its decorator, by name, such as ``{"max_running": 4}``. It can be a subset of
+# the settings, for example only the settings that have been stored.
 Declared: TypeAlias = dict[JobDefinition, dict[str, Any]]
 
 _log: Final = logging.getLogger("raftq.worker")
@@ -74,7 +80,8 @@ class DeploySync:
 
     def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
         self._functions = functions  # by queue
-        self._current_queues: set[str] = set()  # the queues for which this code is current
+        # The queues for which this worker runs the newest live code version, and so may store schedules and limits.
+        self._current_queues: set[str] = set()
 
     async def write(self, client: AsyncClient) -> None:
         """Store all schedules and limits, before the worker claims its first task.
@@ -95,12 +102,13 @@ class DeploySync:
             WAITS_FOR_CAPACITY.reset(token)
 
     async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
-        """Check every ``CHECK_INTERVAL_S`` whether this code has become current, and if so, store its settings."""
+        """Periodically store the schedules and limits of functions for which this worker has the newest live code."""
         while True:
             await clock.sleep(CHECK_INTERVAL_S)
             try:
                 await self._write(client)
-            except RaftqError as error:  # if the problem lasts, the failing claims log it
+            except RaftqError as error:
+                # Log only at debug level. If the problem lasts, the worker's claims fail too and report it.
                 _log.debug("cannot update schedules and limits: %s", error)
 
     async def _write(self, client: AsyncClient) -> None:
@@ -116,7 +124,12 @@ class DeploySync:
         self._current_queues = {function.queue for function in current}
 
     async def _write_settings(self, client: AsyncClient, current: Declared) -> None:
-        """Write the settings of code that has become current, and the limits that older code has overwritten."""
+        """Write the queue settings of those functions in ``current`` that need it.
+
+        ``current`` has the functions for which this worker's code is the current version, each with its stored
+        settings. A function needs a write if this code has only just become current, or if one of its limits is no
+        longer stored.
+        """
         due = {
             function: stored
             for function, stored in current.items()
@@ -127,7 +140,7 @@ class DeploySync:
             await self._update_records(client, written)
 
     async def _update_records(self, client: AsyncClient, written: Declared) -> Declared:
-        """Call :func:`update_records` for each path, because paths can be in different shards."""
+        """Call :func:`update_records` once for each app path, because different paths can be in different shards."""
         by_path: dict[str, Declared] = {}
         for function, settings in written.items():
             by_path.setdefault(function.queue.rpartition("/")[0], {})[function] = settings
@@ -139,8 +152,8 @@ class DeploySync:
                 is_first = next(iter(functions)).queue not in self._current_queues
                 if is_first and not any(functions.values()):
                     warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
-                # The worker cannot find out which code is the newest. It acts as current, and writes its limits once,
-                # because otherwise they might never be stored.
+                # Without access to the records, the worker cannot find out which code is the newest. It assumes that
+                # its own code is, and writes its limits once, because otherwise they might never be stored.
                 current |= {
                     function: {} if is_first else _settings_in_code(function)
                     for function in functions
@@ -156,7 +169,10 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     current: str
     """The digest of the code that may store the schedule and the limits."""
     missed_probes: int = 0
-    """The number of probes by older code since a worker with the current code last reset it."""
+    """How often workers with older code have probed for the current code without an answer.
+
+    A worker with the current code answers by resetting this count to 0.
+    """
     probed_at: int = 0
     """The time of the last probe, in ms since the epoch."""
 
@@ -174,7 +190,10 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of a function's doc, whose key is the function's name. Nodes ignore the last two fields."""
+    """What the cluster stores about a function, in a doc whose key is the function's name.
+
+    Only workers use ``versions`` and ``stored``. Nodes ignore these two fields.
+    """
 
     kind: str = "job"
     keep_ms: int | None = None
@@ -184,10 +203,10 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     pool: str = DEFAULT_POOL
     timeout_ms: int = 0
     external: bool = False
-    """Whether a stub has written the record."""
+    """Whether the record comes from a declaration with ``external=True``, not from the function's implementation."""
     versions: CodeVersions | None = None
     stored: dict[str, Any] = {}
-    """The values that code has last stored in the queue's settings."""
+    """The queue settings that a worker has last written. If the queue has another value, an operator has changed it."""
 
 
 _NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
@@ -220,9 +239,10 @@ def digest_of(function: JobDefinition) -> str:
 
 
 async def update_records(client: AsyncClient, namespace: str, written: Declared) -> Declared:
-    """Update the records of functions of one namespace, and add the settings that this worker has just written.
+    """Update the records of functions in one namespace. ``written`` has the queue settings just stored for each.
 
-    Return the functions for which this code is current, each with those of its settings that have been stored.
+    Return the functions for which this worker's code is the current version. Each function maps to the settings from
+    its decorator that are already stored.
     """
     for _ in range(MAX_TRIES):
         current_functions, change = await _plan_updates(client, namespace, written)
@@ -239,7 +259,7 @@ async def update_records(client: AsyncClient, namespace: str, written: Declared)
 async def _plan_updates(
     client: AsyncClient, namespace: str, written: Declared
 ) -> tuple[Declared, Modification]:
-    """Read the records. Return the functions for which this code is current, and the updates for the records."""
+    """Read the functions' records, and return what :func:`update_records` returns, plus the changes to commit."""
     now_ms = await client.time()
     by_id = {_record_id(function.name): function for function in written}
     docs = {doc.id: doc for doc in await client.docs(namespace, id=by_id, limit=len(by_id))}
@@ -284,7 +304,7 @@ def _record_id(name: str) -> str:
 
 
 def _decode_doc(doc: Doc | None) -> FunctionRecord:
-    """Decode a record. A missing or invalid one means that the earlier code has declared nothing."""
+    """Decode a function's record. If the doc is missing or invalid, return a record with default values."""
     with suppress(msgspec.ValidationError):  # other programs can write invalid docs
         if doc is not None:
             return msgspec.convert(doc.value, FunctionRecord)
@@ -327,11 +347,12 @@ async def write_settings(client: AsyncClient, functions: Declared) -> Declared:
 async def _write_settings_of(
     client: AsyncClient, function: JobDefinition, stored: dict[str, Any], rows: dict[str, Settings]
 ) -> dict[str, Any]:
-    """Write and return the settings that are new in the code, or that the queue lacks."""
+    """Write and return the function's settings that have changed in the code, or that its queue does not have yet."""
     queue = function.queue
     row = rows.get(queue, Settings(pattern=queue))
     current = {name: value for name, value in asdict(row).items() if value is not UNSET}
-    # For a stub, extra settings are expected, because the function's implementation may set them.
+    # Do not warn about undeclared settings for ``external=True``, because the program that implements the function may
+    # have set them.
     if not spec_of(function).config.is_external:
         _warn_about_extra_settings(function, current)
     _warn_about_overrides(queue, stored, current)

@@ -37,14 +37,14 @@ def schedule_in_code(function: JobDefinition) -> SetScheduleRequest | None:
 
 
 async def send(request: SetScheduleRequest, client: AsyncClient) -> ScheduleReply:
-    """Set a schedule. A node writes nothing if it is unchanged."""
+    """Send the request that sets a schedule. The node writes nothing if the schedule is unchanged."""
     request.claimant = client.claimant
     key = request.idempotency_key
     return await calls_of(client).change("set_schedule", request, ScheduleReply, key)
 
 
 async def declare_schedules(client: AsyncClient, functions: Collection[JobDefinition]) -> None:
-    """Store the schedules that the code defines. Raises ``PermissionDenied`` if the token may not."""
+    """Store the schedules that the code defines. Raise ``PermissionDenied`` if the token may not set schedules."""
     for request in filter(None, map(schedule_in_code, functions)):
         await send(request, client)
 
@@ -52,7 +52,10 @@ async def declare_schedules(client: AsyncClient, functions: Collection[JobDefini
 async def delete_removed_schedules(
     client: AsyncClient, functions: Collection[JobDefinition]
 ) -> None:
-    """Delete the stored schedules of those functions whose code has none, as far as the token may list them."""
+    """Delete the stored schedule of each function whose decorator no longer has ``schedule=``.
+
+    Keep paused schedules. Skip an app if the client's token may not list its schedules.
+    """
     without = {
         function.queue: function.app.path
         for function in functions

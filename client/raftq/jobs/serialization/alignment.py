@@ -11,9 +11,10 @@ from raftq.jobs.serialization.records import accepted_keys, compared_field_names
 
 
 def sort_sets(value: Any, json: Any) -> None:
-    """Sort the lists that encode sets in ``json``, the encoded ``value``, so that a retried signal has equal JSON.
+    """Sort, in place, each list in ``json`` that encodes a set in ``value``. ``json`` is the encoding of ``value``.
 
-    The order of a set differs between processes, and the node cannot tell its JSON from that of a list.
+    A retried signal must have the same JSON as the first try, but the order of a set differs between processes. The
+    node cannot ignore the order, because it cannot tell a set from a list.
     """
     for part, encoded in _aligned(value, json):
         if isinstance(part, set | frozenset) and isinstance(encoded, list):
@@ -21,7 +22,7 @@ def sort_sets(value: Any, json: Any) -> None:
 
 
 def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
-    """Remove these keys of each class from ``json``, the encoded ``value``, where they are null."""
+    """Remove some null fields from ``json``, the encoding of ``value``. ``keys`` lists these fields for each class."""
     for part, encoded in _aligned(value, json):
         for key in keys.get(type(part), ()) if isinstance(encoded, dict) else ():
             if encoded.get(key, ...) is None:
@@ -37,7 +38,10 @@ def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
 
 
 def renamed_fields(value: Any, json: Any) -> list[tuple[Any, str]]:
-    """Return each (model, field) that a validator has probably filled from a key that the model no longer has."""
+    """Return each (model, field name) in ``value`` that a validator has probably filled from the field's old name.
+
+    Such a field is missing from ``json`` but has been set, while ``json`` has a key that the model does not know.
+    """
     return [
         (record, name)
         for record, name, keys in _omissions(value, json)
@@ -48,7 +52,10 @@ def renamed_fields(value: Any, json: Any) -> list[tuple[Any, str]]:
 
 
 def suspected_renames(value: Any, json: Any) -> Iterator[str]:
-    """Describe each field that got its default while its record ignored a key of ``json``, as after a rename."""
+    """Yield a message for each field that may have lost its data because it was renamed.
+
+    Such a field got its default value, while ``json`` has a key that the field's class does not know.
+    """
     for record, name, stored in _omissions(value, json):
         if name in getattr(record, "model_fields_set", ()):  # a validator has filled the field
             continue
@@ -78,7 +85,7 @@ def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[
 
 
 def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
-    """Pair the parts of a value with their JSON. Those that a serializer has rearranged are left out."""
+    """Pair each direct item or field of a value with its JSON. Skip parts that a custom serializer has rearranged."""
     cls: Any = type(value)
     if is_model(cls) and cls.__pydantic_root_model__:
         return [(value.root, json)]
@@ -86,7 +93,8 @@ def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
         is_aligned = isinstance(value, list | tuple | deque | set | frozenset)
         return zip(value, json, strict=True) if is_aligned and len(value) == len(json) else ()
     if isinstance(value, Mapping):
-        # The encoder takes the order of the underlying dict, which ``OrderedDict.move_to_end`` does not change.
+        # Use ``dict.values`` to get the order that the encoder uses. An ``OrderedDict`` iterates in another order after
+        # ``move_to_end``.
         items = dict.values(value) if isinstance(value, dict) else value.values()
         return zip(items, json.values(), strict=True) if len(value) == len(json) else ()
     names = compared_field_names(cls) or ()

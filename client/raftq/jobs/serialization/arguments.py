@@ -31,7 +31,8 @@ from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMe
 from raftq.worker.calls.signatures import annotations_of, signature_of
 
 _RESULT: Final = "result"  # the name of a result in errors
-_SCALARS: Final = (str, int, float, bool)  # encoding and decoding leave them as they are
+# Values of these types are the same in Python and in JSON, so they need no conversion.
+_SCALARS: Final = (str, int, float, bool)
 _LISTS: Final = (list, Sequence, MutableSequence, Collection, Iterable)
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
@@ -58,7 +59,7 @@ class Result:
         self._read_hints()
 
     def _read_hints(self) -> dict[str, Any]:
-        """Set the fields that depend on the type hints. Return the hints, for the same method of ``Arguments``."""
+        """Set the fields that depend on the type hints. Return the hints, so that a subclass can set more fields."""
         hints, self._unresolved = self._find_hints()
         self._result_type = _decodable_type(hints.get("return", Any))
         return hints
@@ -127,9 +128,12 @@ class Arguments(Result):
         self._parameters = list(parameters.items())
         self._allowed_keys = set(parameters)
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
-        # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
+        # The parameter names, for the fast path of ``_bind``. None disables that path if a parameter is
+        # positional-only, keyword-only, *args or **kwargs.
         self._plain_names = set(parameters) if is_plain else None
-        called = getattr(function, "__stands_for__", function)  # a workflow passes a stand-in
+        # For a workflow, ``function`` is a dummy without the ``flow`` parameter. ``__stands_for__`` is the real
+        # function.
+        called = getattr(function, "__stands_for__", function)
         is_wrapper = hasattr(called, "__wrapped__") or hasattr(called, "__signature__")
         self._is_decorated = is_wrapper or not inspect.isroutine(called)
         self._advice = _DECORATOR_ADVICE if is_wrapper else ""
@@ -149,7 +153,8 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}{self._advice}") from error.__cause__
         except Exception as error:
-            # For example, a dependency-injection marker in a hint has raised.
+            # Inspecting a hint can run foreign code, such as a dependency-injection marker. Add a note that explains
+            # why that code has run.
             error.add_note(f"raftq has read the type hints{self._advice}")
             raise
         plain = self._types.items() if self._plain_names else ()
@@ -183,12 +188,18 @@ class Arguments(Result):
         return document if is_bound and self._has_only_scalars(document) else None
 
     def positional_metas(self, args: tuple[Any, ...]) -> dict[str, ValueMeta]:
-        """Return the ``meta`` that marks the arguments given by position; {} unless the function has a decorator."""
+        """Return the metadata that records which arguments were passed by position.
+
+        Only a decorator around the function could notice the difference, so return {} if there is no such decorator.
+        """
         names = self._leading[: len(args)] if self._is_decorated else ()
         return {name: {"positional": True} for name in names} if names else {}
 
     def _has_only_scalars(self, document: dict[str, Any]) -> bool:
-        """Return whether there is nothing to convert or check, as in most jobs (``scripts/bench jobs``)."""
+        """Return whether ``document`` has a scalar of exactly the hinted type for each parameter.
+
+        Such arguments need no conversion or validation. This is the fast path for most jobs (``scripts/bench jobs``).
+        """
         scalar_types = self._scalar_types
         for name, value in document.items():
             cls = type(value)
@@ -237,7 +248,8 @@ class Arguments(Result):
         advice = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
         if next(iter(self._types), "") == "self":
             advice.append("; a method cannot be a job, because workers have no object for it")
-        return next(filter(None, sorted(advice)), self._advice)  # sorted, to be repeatable
+        # Sort the advice, because it comes from a set and the message should always be the same.
+        return next(filter(None, sorted(advice)), self._advice)
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
@@ -287,7 +299,8 @@ class Arguments(Result):
         values: dict[str, Any] = {}
         for name, parameter in self._parameters:
             if name in document:
-                # Take "validated" only from ``header.validated``: any producer can write ``meta``.
+                # The flag "validated" makes decoding skip the validators. Any producer can write ``meta``, so overwrite
+                # the flag there with what ``header.validated`` says.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
                 values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
@@ -301,7 +314,11 @@ class Arguments(Result):
     def _call_of(
         self, values: dict[str, Any], metas: Mapping[str, ValueMeta]
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Return the positional and keyword arguments: as they were given, where the current signature permits."""
+        """Split the decoded ``values`` into positional and keyword arguments.
+
+        A decorated function gets each argument in the way that it was passed to ``enqueue``, if the signature allows
+        that.
+        """
         positional: list[Any] = []
         named: dict[str, Any] = {}
         for index, (name, parameter) in enumerate(self._parameters):
@@ -329,7 +346,10 @@ class Arguments(Result):
         return positional, named
 
     def _checked_keywords(self, name: str, keywords: dict[str, Any]) -> dict[str, Any]:
-        """Return the items of ``**name``. Refuse a key that names a declared parameter, and so evades its type hint."""
+        """Return ``keywords``, the value of the parameter ``**name``.
+
+        Raise TypeError if a key names another parameter, because that value would bypass the parameter's type check.
+        """
         for each, parameter in self._parameters:
             if each in keywords and parameter.kind in {
                 _POSITIONAL_OR_KEYWORD,
@@ -398,7 +418,9 @@ def _elements_of(hint: Any) -> tuple[Any, ...]:
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
-    """Refuse an object that was encoded as a string, dict or list. Without a type hint, it cannot be restored.
+    """Raise TypeError if an argument cannot be restored without its type hint, which could not be resolved.
+
+    That applies to an object that encoding has turned into a string, dict or list, such as a UUID or a dataclass.
 
     The items of a list or dict are not checked.
     """
@@ -431,7 +453,8 @@ def _hints_of(function: Callable[..., Any]) -> tuple[dict[str, Any], set[str]]:
     resolved: dict[str, Any] = {}
     annotations = annotations_of(function)
     for name, hint in annotations.items():
-        if isinstance(hint, type):  # fast path, because each step reads its function's hints
+        # A class needs no resolving. This shortcut matters, because every workflow step reads its function's hints.
+        if isinstance(hint, type):
             resolved[name] = hint
             continue
         # Resolve each hint separately, because get_type_hints fails as a whole if one of them is unknown.

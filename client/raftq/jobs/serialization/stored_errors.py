@@ -19,7 +19,8 @@ from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 from raftq.worker.outcomes.error_text import format_error
 
 NOT_JSON: Final = object()
-# Do not convert arrays: a step's closure or an exception may refer to huge ones, such as a model's weights.
+# An encoding hook that refuses arrays. An exception or a workflow step's closure may refer to a huge array, such as a
+# model's weights, which must not be converted to JSON.
 _HOOK: Final = partial(encode_custom, arrays=False)
 MAX_ERROR_FIELDS: Final = 20
 MAX_RESPONSE_BYTES: Final = 1_000
@@ -120,7 +121,8 @@ def load_error(stored: StoredError) -> Exception:
     error = Exception()
     for kind in [loaded[name] for name in stored.classes if name in loaded]:
         if issubclass(kind, Exception) and not issubclass(kind, _CONTROL_FLOW):
-            with suppress(Exception):  # its ``__new__`` wants other arguments
+            # If the class's ``__new__`` refuses the stored arguments, try the next base class.
+            with suppress(Exception):
                 error = _builtin_constructor(kind)(kind, *args)
                 break
     error.args = tuple(args)
@@ -139,7 +141,10 @@ def _builtin_constructor(kind: type[Exception]) -> Callable[..., Exception]:
 
 
 def _holds_data(kind: type[Exception], name: str, value: object) -> bool:
-    """Return False for a field that would hide a method, or that Python itself reads."""
+    """Return whether a stored field is safe to set on an exception of the class ``kind``.
+
+    A field is unsafe if it would shadow a method, or if its name starts with "__". Well-formed ``__notes__`` are safe.
+    """
     if name == "__notes__":
         return isinstance(value, list) and all(isinstance(note, str) for note in value)
     hidden = getattr_static(kind, name, None)

@@ -21,30 +21,38 @@ from raftq.wire.job_header import ValueMeta
 
 
 def classes_in(members: Iterable[str]) -> set[str]:
-    """Return the ids of the classes in a value's ``members``."""
+    """Return the class ids in the keys of a value's ``members`` metadata. A key has the form "Class.field:CLASS_ID"."""
     return {key.rpartition(":")[2] for key in members}
 
 
 def name_in(class_id: str) -> str:
-    """Return the name of a class, without what its id says about its module."""
+    """Return the class name in a class id: "Paid" for "Paid#1c291ca3"."""
     return class_id.partition("#")[0]
 
 
 def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
-    """Return the ``members`` and ``rivals`` of a value, or {} if it has no member of a union."""
+    """Return the metadata with which a reader can check that it has chosen the right members of unions.
+
+    ``members`` counts the classes in the value, and ``rivals`` lists all classes of their unions. Return {} if no class
+    in the value belongs to a union.
+    """
     unions = [hint.rivals[class_id] for class_id in classes_in(members) if class_id in hint.rivals]
     return {"members": members, "rivals": sorted(set().union(*unions))} if unions else {}
 
 
 def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name: str) -> None:
-    """Raise TypeError if ``value``, which was read from ``json``, has another member of a union than was stored."""
+    """Raise TypeError if decoding has chosen a different member of a union than the writer stored.
+
+    ``value`` was decoded from ``json``. ``meta`` says which classes the writer's value had.
+    """
     stored = meta.get("members")
     rivals = set(meta.get("rivals", ()))
     if not (stored and (rivals or hint.rivals)) or (found := meta_of(value)["members"]) == stored:
         return
     read = Counter(found)
     for record, field in omitted_fields(value, json):
-        # Do not count the classes in a field's default value. A value that a migration has set does count.
+        # A field that is missing from the JSON got its default, which the writer has not counted. So subtract the
+        # classes in that default. If a validator has set the field instead, its classes still count.
         if field not in getattr(record, "model_fields_set", ()):
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]
@@ -67,7 +75,11 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
 def _by_field(
     members: dict[str, int], others: dict[str, int], key_of: Callable[[str], str]
 ) -> dict[str | None, Counter[str]]:
-    """Group counts by their field. The fields that ``others`` lacks may have been renamed, so they share a group."""
+    """Group the class counts in ``members`` by the field that holds the instances.
+
+    ``others`` has the counts to compare with. A field that is missing there may have been renamed, so all such fields
+    share the group None.
+    """
     shared = {key.rpartition(":")[0] for key in others}
     groups = defaultdict[str | None, Counter[str]](Counter)
     for key, count in members.items():

@@ -1,4 +1,4 @@
-"""Take an HTTP request along the admission path (``servers.admission``), and refuse cross-site requests.
+"""Admit HTTP requests with the checks of ``servers.admission``, and refuse cross-site requests.
 
 ``Application`` admits a request before its handler runs, so a client without a valid token cannot send a body.
 
@@ -32,8 +32,8 @@ from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"
 SCHEME: Final = "Bearer"
-# The hosts that browsers treat as this machine. An empty ``Host`` matches too, because browsers always send the header,
-# and only browsers need to be refused.
+# Matches the ``Host`` values that browsers treat as this machine. An empty value is allowed too: the check only guards
+# against browsers, and they always send the header.
 _LOOPBACK_HOST: Final = re.compile(
     r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
 )

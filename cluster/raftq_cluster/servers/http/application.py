@@ -46,7 +46,7 @@ from raftq_cluster.service.protocol.large_values import build, decode_large, ren
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
-# How often a request checks whether it can respond, while its token has too many unread responses.
+# While a token has too many unread responses, its further responses wait. They check the quota again at this interval.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 _CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line feeds
@@ -73,9 +73,11 @@ class Application:
         self._admission = AdmissionControl(context.authenticator)
         self._router = web.UrlDispatcher()
         self._by_route: dict[web.AbstractRoute, _Endpoint] = {}
-        # fast lookup for paths without variables
+        # The endpoints whose paths have no variables, by method and path. This lookup is faster than the router.
         self._by_path: dict[tuple[str, str], _Endpoint] = {}
-        self._by_parameter: dict[tuple[str, str], _Endpoint] = {}  # see ``Route.parameter``
+        # The endpoints that share a path with the dashboard, and are selected by a query parameter
+        # (``Route.parameter``).
+        self._by_parameter: dict[tuple[str, str], _Endpoint] = {}
         self._bind_own_routes()
         for dialect in dialects:
             for route in dialect.routes(context.responses):
@@ -91,13 +93,14 @@ class Application:
         # The allowed methods of each path, for the header ``Allow``.
         methods: dict[str, list[str]] = {}
         for entry in ROUTES:
-            path = entry.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
+            # Use a custom pattern, because aiohttp's default pattern does not match an id that contains braces.
+            path = entry.path.replace("{id}", "{id:[^/]+}")
             route = Route(entry.method, path, _handler(context, entry))
             if isinstance(entry, OperatorRoute):
                 route = route._replace(is_public=not entry.needs_token)
             elif entry.streams:
                 route = route._replace(refusal_response=partial(_stream_refusal, context))
-            # Only an import has an unlimited body.
+            # The only operator route with a body is the import of a backup, which can have any size.
             has_unlimited_body = isinstance(entry, OperatorRoute) and bool(entry.body_type)
             for method in _methods(entry):
                 methods.setdefault(path, []).append(method)
@@ -113,10 +116,10 @@ class Application:
             label = f"{route.method} {route.path}?{route.parameter}"
             self._by_parameter[route.method, route.path] = _Endpoint(route, label)
             return
-        # The router only finds the endpoint. It never calls the handler that it is given.
+        # ``add_route`` requires a handler, but that handler is never called. The router is used only to match paths.
         bound = self._router.add_route(route.method, route.path, self.dispatch)
         address = "" if bound.resource is None else bound.resource.canonical
-        # All catch-all routes, including those of the dialects, share one label.
+        # All catch-all routes share one metrics label, including the routes of other queues' protocols.
         label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{route.method} {address}"
         self._by_route[bound] = _Endpoint(route, label, has_unlimited_body, is_dashboard)
         if "{" not in route.path:
@@ -130,7 +133,7 @@ class Application:
         started_s = time.perf_counter()
         endpoint = self._by_path.get((request.method, request.rel_url.raw_path))
         if endpoint is None:
-            # The router looks only at the method and the URL.
+            # The cast is safe, because the router reads only the method and the URL.
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
         if endpoint.is_dashboard:
@@ -148,7 +151,8 @@ class Application:
             respond = endpoint.route.refusal_response or partial(_problem, context)
             response = respond(request, _refusal_of(error))
             if isinstance(error, web.RequestPayloadError):
-                response.force_close()  # the start of the next request is unknown
+                # After a malformed body, the parser cannot find the next request, so close the connection.
+                response.force_close()
         connection.request_ended()
         # Close the connection if this node is stopping or cannot serve. Behind a load balancer, the client can reach
         # another node only with a new connection.
@@ -166,7 +170,8 @@ class Application:
         """
         admission = self._admission
         route = endpoint.route
-        # Without tokens, nothing else blocks cross-site requests; see ``admission``.
+        # A node without tokens must block cross-site requests by their headers. Otherwise any web page that is open in
+        # a browser on this machine could use the node.
         if admission.is_open and not endpoint.is_dashboard:
             check_fetch_site(request)
             if not route.is_public:
@@ -227,7 +232,7 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
     verb = VERBS[route.name]
     quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
-    # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
+    # Do not batch claims. A claim that is submitted alone and finds no task needs no log entry.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
 
     async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
@@ -274,7 +279,11 @@ async def _run_together(
     document: object,
     size_bytes: int,
 ) -> tuple[int, Sequence[Outcome]]:
-    """Submit the operations of a compound verb, in the way that ``_body_handler`` describes for the request's size."""
+    """Run a request that consists of several operations. Return the log index and the outcomes.
+
+    A large request waits for its client's turn. A small request is batched with other requests. A request of medium
+    size calls the service directly.
+    """
     if size_bytes > LARGE_BODY_BYTES:
         async with context.service.quotas.write_scheduler.hold_slot(service.tenant):
             is_large = size_bytes > LARGE_BYTES
@@ -288,9 +297,9 @@ async def _run_together(
 
 
 async def _wait_for_capacity(context: Context, tenant: str) -> None:
-    """Wait until the tenant's unread responses are below its quota.
+    """Wait until the memory of the responses that the tenant has not read yet is below its quota.
 
-    A write has already been applied, so its response can only be delayed. A listing is refused instead (``listings``).
+    This is for responses to writes. A write has already taken effect, so it cannot be refused as a listing would be.
     """
     while not context.service.quotas.unread.has_capacity(tenant):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)

@@ -13,8 +13,8 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.api import ServiceApi
 
-# These limits keep a batch small, because the backend would split a large batch again. The caller of
-# ``OperationBatcher.add`` must check the size of the body.
+# The largest request that is batched, and the most operations in one batch. Larger batches would gain nothing, because
+# the backend would split them. ``OperationBatcher.add`` does not check the body's size, so its caller must.
 MAX_BATCHED_BODY_BYTES: Final = 8 * 1024
 MAX_BATCH_OPERATIONS: Final = 64
 
@@ -70,5 +70,5 @@ def _set_results(
     futures: list[asyncio.Future[Result]], index: int, outcomes: Sequence[Outcome]
 ) -> None:
     for future, outcome in zip(futures, outcomes, strict=True):
-        if not future.done():  # it is cancelled if its client has disconnected
+        if not future.done():  # the future is cancelled if its client has disconnected
             future.set_result((index, outcome))

@@ -32,8 +32,8 @@ MAX_MESSAGE_CHARS: Final = 200
 _LOG = logging.getLogger(__name__)
 _AIOHTTP_LOG = logging.getLogger("raftq.http.aiohttp")
 _NEVER: Final = float("inf")
-# aiohttp's own idle timeout. It is very long so that ``sweep`` always closes an idle connection first, because only
-# ``sweep`` also detects clients that have stopped reading.
+# The idle timeout that is passed to aiohttp. It is so long that it never fires. ``Connection.sweep`` closes idle
+# connections instead, because it also detects clients that have stopped reading.
 _AIOHTTP_IDLE_S: Final = 3_600.0
 
 _HTTP2: Final = b"PRI * HTTP/2"  # the first bytes of every HTTP/2 connection
@@ -116,7 +116,7 @@ class Connection(web.RequestHandler):
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the client has yet to send a token; see ``net.anonymous_budget``."""
+        """Whether the client has yet to send a token. Such clients share one CPU budget (``net.anonymous_budget``)."""
         return self.tenant is None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -202,8 +202,11 @@ class Connection(web.RequestHandler):
         super().resume_writing()
 
     def assign_tenant(self, tenant: str) -> Refused | None:
-        """Assign the connection and its byte counts to a tenant. Return a refusal if it has too many connections."""
-        if tenant == self.tenant:  # nearly always
+        """Count this connection and its memory against a tenant's quotas.
+
+        Return a refusal if the tenant has too many connections.
+        """
+        if tenant == self.tenant:  # the usual case: the same token as in the previous request
             return None
         refused = self._limits.assign_tenant(self, tenant)
         if refused is None:
@@ -235,7 +238,7 @@ class Connection(web.RequestHandler):
         if self.state in (IDLE, REFUSED):
             self.force_close()
         elif self.state == RECEIVING:
-            # The request will be refused. So the node waits only briefly for the rest of its headers.
+            # A stopping node refuses this request anyway, so wait only briefly for the rest of its headers.
             self.deadline = min(self.deadline, self._now_s() + self._limits.timeouts.linger_s)
 
     def turn_away(self) -> None:

@@ -1,6 +1,7 @@
 """The objects that raftq's own handlers need, and the types with which a dialect adds its routes to the server.
 
-A dialect gets no :class:`Context`. It reaches the service only through the ``Client`` of an admitted request.
+A dialect implements the protocol of another queue system. It gets no :class:`Context`, and reaches the service only
+through the ``Client`` of an admitted request.
 """
 
 import asyncio
@@ -45,17 +46,20 @@ class Route(NamedTuple):
     path: str  # in aiohttp's syntax
     handler: Handler
     refusal_response: RefusalResponse | None = None
-    """Formats the refusals of the admission path and of the handler. The default is a problem document."""
+    """Builds the error response if admission or the handler raises ``Refusal``. The default is a problem document."""
     secret_of: Callable[[web.BaseRequest], str] = bearer_token
     """Returns the request's token, or raises ``Refusal``. It is not called on a node without tokens."""
     is_public: bool = False
-    """Whether the route needs no token. Its client's service then refuses everything."""
+    """Whether the route needs no token. The handler then gets a ``Client`` whose service refuses every call."""
     parameter: str = ""
     """A query parameter that selects this route, if the route has the same path as a route of the dashboard."""
 
 
 class Dialect(NamedTuple):
-    """The HTTP/1.1 protocol of another queue. The tests of permissions and quotas find it by ``name``."""
+    """The routes that implement another queue system's protocol over HTTP/1.1.
+
+    The tests of permissions and quotas identify a dialect by its ``name``.
+    """
 
     name: str
     routes: Callable[[Responses], Iterable[Route]]

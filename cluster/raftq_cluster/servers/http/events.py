@@ -37,7 +37,8 @@ WRITE_TIMEOUT_S: Final = 10.0  # the timeout for one write; a slower client is d
 _CURSOR: Final = re.compile("[0-9]{1,18}-[0-9]{1,18}")
 _POSITION: Final = re.compile("[0-9]{1,15}")
 _HEADERS: Final = {"X-Accel-Buffering": "no"}  # otherwise nginx buffers the stream
-# These kinds are not about a task. They get an ``event:`` field, so that a browser does not pass them to ``onmessage``.
+# The kinds of events that are not about a task. They are sent with an ``event:`` field, so that a browser does not pass
+# them to ``onmessage``.
 _NAMED_KINDS: Final = frozenset({"counts"})
 _BEFORE_OLDEST: Final = "0"  # the cursor before the oldest event that the node still has
 
@@ -67,7 +68,7 @@ async def stream_events(
             view = service.events()  # get a new view, because the token may have gained permissions
             await _write(response, text)
     except Refusal:
-        pass  # the client reconnects, and gets the error then
+        pass  # end the stream; the client gets the error when it reconnects
     except TimeoutError:
         raise abort_response(request) from None
     await response.write_eof()
@@ -97,7 +98,7 @@ async def stream_output(
             text, is_over = await _next_output(service, document)
             await _write(response, text)
     except Refusal:
-        pass  # the client reconnects, and gets the error then
+        pass  # end the stream; the client gets the error when it reconnects
     except TimeoutError:
         raise abort_response(request) from None
     await response.write_eof()
@@ -105,7 +106,10 @@ async def stream_output(
 
 
 async def _next_output(service: ServiceApi, document: StreamRequest) -> tuple[str, bool]:
-    """Return the text of the next events or a ping, and whether the run is over. Advance the document's cursor."""
+    """Read a task's next output, and advance ``document.after`` past it.
+
+    Return the output as server-sent events, or a ping if there is no output. Also return whether the output has ended.
+    """
     _, reply = await call(service, VERBS["stream"], document)
     assert isinstance(reply, StreamReply)
     document.after = reply.cursor
@@ -121,7 +125,7 @@ STREAMS: Final[dict[str, Callable[..., Awaitable[web.StreamResponse]]]] = {
 
 
 class _Stream:
-    """One stream. ``cursor`` is the position in the node's events from which it resumes."""
+    """The event stream of one client. ``cursor`` is the position in the node's events at which the stream starts."""
 
     def __init__(self, response: web.StreamResponse, cursor: str) -> None:
         self._response = response
@@ -173,7 +177,7 @@ async def _prepared(context: Context, request: web.BaseRequest) -> web.StreamRes
 
 
 async def _write(response: web.StreamResponse, text: str) -> None:
-    """Raises ``TimeoutError`` if the client has not read enough within ``WRITE_TIMEOUT_S``."""
+    """Write text to the stream. Raise ``TimeoutError`` if a slow client blocks the write for ``WRITE_TIMEOUT_S``."""
     async with asyncio.timeout(WRITE_TIMEOUT_S):
         await response.write(text.encode())
 

@@ -36,8 +36,8 @@ _SECURITY: Final[list[Json]] = [{_TOKEN: []}, {}]
 _FLAG_SCHEMA: Final[Json] = {"type": "string", "enum": list(BOOLEAN_VALUES)}
 _REF: Final = "#/components/schemas/{name}"
 _BASE64_PATTERN: Final = "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
-# A name has no spaces or control characters. The node also refuses Unicode's other unprintable characters, but OpenAPI
-# tools have no common regular expression syntax for those.
+# The pattern for names, such as queues and ids: no spaces or control characters. The node also refuses Unicode's other
+# unprintable characters. The pattern omits that rule, because OpenAPI tools have no common syntax for it.
 _NAME_PATTERN: Final = r"^[^\u0000- \u007f-\u00a0\u00ad]*$"
 # By schema name, the pairs of fields of which at most one may be given.
 _EXCLUSIVE: Final = {
@@ -52,7 +52,8 @@ _EXCLUSIVE: Final = {
     "DocInsert": (("value", "value_b64"),),
     "DocChange": (("value", "value_b64"),),
 }
-# A task with "after" cannot have an arrival time or a lease too.
+# By schema name, the fields that cannot be combined with "after". A task that waits for other tasks cannot also have an
+# arrival time or a lease.
 _NOT_WITH_AFTER: Final = {
     "Insert": ("at",),
     "Change": ("at", "lease_ms"),
@@ -344,23 +345,27 @@ def _types_omitting_defaults(base: type[msgspec.Struct]) -> Iterator[str]:
 def _schemas_of(*types: type) -> Json:
     """Return the schemas of ``types`` and of their nested types, with the rules that the types cannot express."""
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
-    # JSON Schema's "$" is Python's "\Z".
+    # Replace Python's end-of-string anchor "\Z" in all patterns with "$", its equivalent in JSON Schema.
     schemas = msgspec.json.decode(msgspec.json.encode(schemas).replace(rb'\\Z"', b'$"'))
     for name, schema in schemas.items():
-        # In a listing of tasks, an invalid queue or id is not an error and just matches nothing.
+        # The names in ``TasksRequest`` get no pattern. There, an invalid queue or id is not an error, and just matches
+        # nothing.
         validates_names = name != "TasksRequest"
         is_signal = "signal_id" in schema.get("properties", {})
         if "description" in schema:
             schema["description"] = _markdown(schema["description"])
         for field, field_schema in schema.get("properties", {}).items():
-            if not (is_signal and field == "by"):  # a person's name can have spaces
+            # A signal's "by" gets no pattern, because it names a person and so can contain spaces.
+            if not (is_signal and field == "by"):
                 _add_patterns(field, field_schema, validates_names=validates_names)
         # List invalid combinations under "not", because code generators would turn alternatives into union types.
         if invalid := _invalid_combinations(name):
             schema["not"] = {"anyOf": invalid}
-        if name in ("Insert", "Change"):  # raw JSON has no type of its own
+        # ``job_header`` is declared as raw JSON, for which msgspec generates no type. So add the type here.
+        if name in ("Insert", "Change"):
             schema["properties"]["job_header"]["type"] = "object"
-        if name == "DocDepend":  # either an id or a key, besides the two required fields
+        # Exactly one of the id and the key must be given. With the two required fields, that makes three properties.
+        if name == "DocDepend":
             schema |= {"minProperties": 3, "maxProperties": 3}
     return dict(schemas)
 
@@ -398,7 +403,7 @@ def _add_patterns(field: str, schema: Json, *, validates_names: bool) -> None:
         schema["pattern"] = _BASE64_PATTERN
     # If the field is a list of names, the pattern belongs in the schema of its items.
     name_schema = schema.get("items", schema)
-    # Only the names in requests have a maximum length. Names in responses get no pattern.
+    # Add the pattern only to names in requests. They can be recognized by "maxLength", which names in responses lack.
     is_validated = "maxLength" in name_schema
     if is_validated and (field == "group" or (validates_names and field in _NAME_FIELDS)):
         name_schema.setdefault("pattern", _NAME_PATTERN)

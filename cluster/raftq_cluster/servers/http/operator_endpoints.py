@@ -26,7 +26,8 @@ from raftq_cluster.service.refusals import Refusal
 
 # The most queues that one scrape of the metrics reads. Gathering their statistics takes about 10 ms.
 MAX_QUEUES_READ: Final = 2_000
-# The timeout for each of the three reads of a scrape. Together they stay below Prometheus's timeout of ten seconds.
+# A request for the metrics reads from the service three times, each with this timeout. The total stays below
+# Prometheus's timeout of ten seconds.
 METRICS_WAIT_S: Final = 3.0
 _TEXT: Final = "text/plain; charset=utf-8"
 

@@ -19,10 +19,12 @@ from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MEDIA_TYPE, PROBLEM_TYPE, encode
 from raftq_cluster.service.refusals import Refusal
 
-SERVER: Final = "raftq"  # no version number, because only operators should learn it
+# The value of the ``Server`` header. It has no version number, because only operators should learn the version.
+SERVER: Final = "raftq"
 STALE: Final = {"X-Raftq-Consistency": "stale"}  # marks a response that may be out of date
 _RETRY_LATER: Final = frozenset((429, 503))
-# A longer body is written separately from the headers, because a second system call is cheaper than copying it.
+# A body up to this size is joined with the headers and sent in one write. A longer body is written separately, because
+# a second system call is cheaper than copying the body.
 MAX_COPIED_BYTES: Final = 64 * 1024
 CHALLENGE: Final = 'Bearer realm="raftq"'  # the value of WWW-Authenticate (RFC 6750)
 _REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
@@ -71,7 +73,7 @@ class BufferedResponse(web.StreamResponse):
             await request.writer.write_eof(head + body)
 
     async def write_eof(self, data: bytes = b"") -> None:
-        """Do nothing, because everything has been sent."""
+        """Do nothing, because :meth:`prepare` has already sent the whole response."""
 
 
 class Responses:

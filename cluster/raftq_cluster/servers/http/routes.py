@@ -25,15 +25,17 @@ _IMPORT_ONLY_ERRORS: Final = ("import_refused", "outcome_unknown")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OperatorRoute:
-    """The path of an endpoint in ``operator_endpoints``."""
+    """The route of an HTTP-only endpoint, such as ``/metrics``. Its handler is in ``operator_endpoints``."""
 
     method: str = "GET"
     path: str
     endpoint: str
-    parameters: tuple[tuple[str, str], ...] = ()  # name and description
+    # The name and the description of each query parameter.
+    parameters: tuple[tuple[str, str], ...] = ()
     needs_token: bool = False  # applies only if the node has a tokens file
     body_type: str = ""  # media type of the body, if there is one
-    reply: type | None = None  # the response's document type; None: raw bytes of ``media_types``
+    # The type of the JSON response. If it is None, the response is raw bytes in one of ``media_types``.
+    reply: type | None = None
     media_types: tuple[str, ...] = ()
     errors: tuple[str, ...] = ("bad_request", "invalid")
     summary: str

@@ -33,7 +33,8 @@ from raftq_cluster.service.verbs import VERBS, OperationVerb
 MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
 # The longest delay of a ``nack``: ten years, as for every other delay.
 MAX_DELAY_MS: Final = 10 * 365 * 86_400_000
-_MAX_NUMBER_DIGITS: Final = 100  # leaves room for leading zeros
+# The most digits in a number in a request. No valid value needs so many, but clients may send leading zeros.
+_MAX_NUMBER_DIGITS: Final = 100
 _CALL: Final = b"call"
 # Getters for two fields of a ``Request`` tuple.
 _verb_of: Final = itemgetter(0)
@@ -58,7 +59,10 @@ _HELP: Final = _HELP_TEXT % " ".join(VERBS).encode()
 
 
 ReplySpec: TypeAlias = tuple[Renderer, bytes, Any]
-"""``(render, rid, extra)``: the reply is ``render(rid, extra, index, outcome)``."""
+"""How to build the reply to an operation once its outcome is known.
+
+The tuple is ``(render, request id, extra data)``, and the reply is ``render(rid, extra, index, outcome)``.
+"""
 
 
 class Wait(NamedTuple):
@@ -80,7 +84,7 @@ class Query(NamedTuple):
 
 
 class _AuthRequest(Exception):  # noqa: N818 - control flow that ends a batch, not an error
-    """An ``auth`` request: the requests after it have the permissions of its token."""
+    """Raised at an ``auth`` request to end the batch, because later requests run with the new token's permissions."""
 
     def __init__(self, rid: bytes, secret: str) -> None:
         super().__init__()
@@ -116,9 +120,10 @@ class Batch:
         self.replies: list[bytes] = []  # immediate replies, which do not need the service
         self.waits: list[Wait] = []
         self.queries: list[Query] = []
-        # The rid and the token of the ``auth`` request that ended this batch, if any.
+        # The request id and the token of the ``auth`` request that ended this batch, if any.
         self.auth_request: tuple[bytes, str] | None = None
-        # If the stream is broken: the error to send after all other replies, before the connection is closed.
+        # Set if the client's input cannot be parsed any further. This error is sent after all other replies, and then
+        # the connection is closed.
         self.final_response = b""
 
     def add(self, requests: Iterator[Request]) -> None:

@@ -30,15 +30,18 @@ class BatchPacer:
     def __init__(self, scheduler: FairScheduler) -> None:
         self._scheduler = scheduler
 
-        # ``record_batch`` sets these.
-        self.was_long = False  # whether the last batch was long
-        # How many requests may start at once. With 0, they start one by one, through the slow request queue.
+        # ``record_batch`` sets ``was_long`` and ``max_batch``.
+        self.was_long = False  # whether starting the last batch took more than LONG_BATCH_S
+        # How many requests the next batch may have. It is 0 if a single request exceeds ``LONG_BATCH_S``. Requests then
+        # start one at a time, taking turns with other clients' slow requests.
         self.max_batch = MAX_BATCH_REQUESTS
 
-        # ``throttle`` and ``end_throttle`` set these.
+        # ``throttle`` and ``end_throttle`` set the next three fields.
         self.is_throttled = False
         self.max_in_flight = MAX_IN_FLIGHT
-        self._throttled_tenant = ""  # stored because the client may send another token meanwhile
+        # The tenant that ``throttle`` reported to the scheduler. ``end_throttle`` must report the same tenant, even if
+        # the client has switched tokens since.
+        self._throttled_tenant = ""
 
     def record_batch(self, request_count: int, took_s: float) -> None:
         """Set the size of the next batch from the CPU time that starting this batch took."""
@@ -50,7 +53,10 @@ class BatchPacer:
             self.max_batch = MAX_BATCH_REQUESTS
 
     def throttle(self, tenant: str) -> None:
-        """Throttle the connection, because a long batch is in flight. Do nothing if it is throttled already."""
+        """Lower the limit on requests in flight, because a CPU-heavy batch has started.
+
+        A repeated call does nothing.
+        """
         if not self.is_throttled:
             self.is_throttled = True
             self.max_in_flight = MAX_IN_FLIGHT_AFTER_LONG

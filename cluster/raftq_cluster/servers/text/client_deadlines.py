@@ -19,12 +19,16 @@ class ClientDeadlines:
 
     def __init__(self, timeouts: Timeouts) -> None:
         self._timeouts = timeouts
-        self._token_deadline_s = 0.0  # to send a token
-        self._request_deadline_s = 0.0  # to send more of a large request
-        self._read_deadline_s = 0.0  # to read more replies
-        self._close_deadline_s = 0.0  # to close a lingering connection whose replies are all read
+        # By this time, the client must have sent a token.
+        self._token_deadline_s = 0.0
+        # By this time, the client must have sent more of an incomplete large request.
+        self._request_deadline_s = 0.0
+        # By this time, the client must have read more of its replies.
+        self._read_deadline_s = 0.0
+        # By this time, a client that has read its final reply must have closed the connection.
+        self._close_deadline_s = 0.0
 
-        # What the last sweep reported.
+        # The sizes of the incomplete request and of the unread replies at the last periodic check.
         self._incomplete_bytes = 0
         self._unread_bytes = 0
 
@@ -33,14 +37,17 @@ class ClientDeadlines:
         self._token_deadline_s = now_s + self._timeouts.token_s
 
     def expect_close(self, now_s: float) -> None:
-        """Start the linger timeout, within which the client must close, or read some of its unread replies."""
+        """Start the timeout after the final reply.
+
+        The client must close the connection or read more within ``linger_s``.
+        """
         self._read_deadline_s = self._close_deadline_s = now_s + self._timeouts.linger_s
 
     def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
         """Record how much of an incomplete request has arrived, and extend its deadline unless it has stalled."""
-        # A smaller request has no deadline, because it takes none of the node's shared memory.
+        # A request below ``COUNTED_BYTES`` never times out, because it does not count against the node's memory quota.
         is_large = incomplete_bytes >= COUNTED_BYTES
-        # While the node does not read, the client is not to blame for the lack of progress.
+        # A request does not count as stalled while the node has paused reading, because the client is not to blame.
         has_stalled = is_large and is_reading and incomplete_bytes == self._incomplete_bytes
         if not has_stalled:
             self._request_deadline_s = now_s + self._timeouts.unsent_s
@@ -53,7 +60,8 @@ class ClientDeadlines:
             # Replies have begun to pile up, or the client has read some since the last sweep.
             self._read_deadline_s = now_s + self._timeouts.unread_s
         elif before_bytes and not unread_bytes:
-            # The write buffer has just emptied. If the connection lingers, its linger timeout restarts.
+            # The client has just read all replies. If the node is waiting for the client to close, restart that
+            # timeout.
             self._close_deadline_s = now_s + self._timeouts.linger_s
 
     def timeout_error(self, now_s: float, *, needs_token: bool) -> Refusal | None:

@@ -83,7 +83,7 @@ class Connection(asyncio.Protocol):
         self._state = _State.LOST
         self._deadlines = ClientDeadlines(limits.timeouts)
 
-        # The client, and the bytes that count against its quota. ``limits`` sets ``address`` and ``tenant``.
+        # The client's address and the name of its token. ``ConnectionLimits`` sets both.
         self.address = ""
         self.tenant: str | None = None  # None while the client has yet to send a token
         # The memory of the requests that have not been answered yet.
@@ -101,8 +101,9 @@ class Connection(asyncio.Protocol):
         # Starting requests.
         self._pending: list[Request] = []
         self._pending_bytes = 0
-        self._large_bytes = 0  # the size of a large request in flight, which runs alone
-        self._is_start_scheduled = False  # a callback will start pending requests
+        # The size of the large request that is in flight, or 0. Later requests wait until it is answered.
+        self._large_bytes = 0
+        self._is_start_scheduled = False  # whether a callback is due to start pending requests
         rate = service.limits.max_text_rate
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
         self._pacer = BatchPacer(quotas.write_scheduler)
@@ -116,7 +117,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the client has yet to send a token; see ``net.anonymous_budget``."""
+        """Whether the client has yet to send a token. Such clients share one CPU budget (``net.anonymous_budget``)."""
         return self.tenant is None
 
     # --- asyncio.Protocol ---------------------------------------------------------------------
@@ -217,7 +218,10 @@ class Connection(asyncio.Protocol):
             self._proceed()
 
     def turn_away(self) -> None:
-        """End the connection if its latest operation has failed. A client that only makes stale reads can stay."""
+        """During an outage, end the connection if its latest operation has failed, so the client tries another node.
+
+        A client that only makes stale reads is not affected by the outage, and stays connected.
+        """
         if self._session.has_failed:
             self.end()
 
@@ -228,8 +232,8 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
-        # There is no need to call ``_may_start`` here. The connection reads only while that returns True, or while a
-        # large request is in flight, which the next line checks.
+        # ``_may_start`` need not be checked here, because the connection stops reading when it returns False. The
+        # exception is while a large request is in flight, so check ``_large_bytes``.
         can_start = self._rate_limit is None and not (self._pending or self._large_bytes)
         if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)
@@ -238,20 +242,22 @@ class Connection(asyncio.Protocol):
             self._pending_bytes += size_bytes
 
     def _start_batch(self, requests: list[Request], charged_bytes: int) -> None:
-        """Start requests as one batch. If the batch may be long, tell the pacer how much CPU time that took.
+        """Start requests as one batch. If they may be CPU-heavy, measure the CPU time and report it to the pacer.
 
-        ``charged_bytes`` count as in flight until the batch is answered. If one read is split into several batches,
-        the first batch is charged for all of them, and the others for nothing.
+        ``charged_bytes`` count against the limit on bytes in flight until the batch is answered. If requests that
+        arrived together are split into several batches, the first batch gets their total size, and the later batches
+        get 0.
         """
         if charged_bytes > sizes.LARGE_BYTES:
-            # Start a large request alone, and keep the later requests pending until it is answered. It needs several
-            # log entries, so they could otherwise overtake it.
+            # Start a large request alone, and keep the later requests pending until it is answered. A large request
+            # needs several log entries, so the later requests could otherwise overtake it.
             self._pending[:0] = requests[1:]
             requests = requests[:1]
             self._large_bytes = charged_bytes
             charged_bytes = 0
         pacer = self._pacer
-        # Reading the CPU clock is costly, so only large requests are timed, and every batch after a long one.
+        # Reading the CPU clock is costly. So time a batch only if the previous batch was slow, or if the requests are
+        # large on average.
         is_timed = pacer.was_long or charged_bytes >= LARGE_BYTES * len(requests)
         began_s = thread_time() if is_timed else 0.0
         self._is_corked = True
@@ -266,7 +272,10 @@ class Connection(asyncio.Protocol):
             self._end_with(final_response)
 
     def _assign_tenant(self, tenant: str | None) -> Refused | None:
-        """Assign the connection to a token's tenant, or to nobody. Return a refusal if it has too many connections."""
+        """Count the connection against a tenant's quotas. None makes the connection unauthenticated.
+
+        Return a refusal if the tenant has too many connections.
+        """
         had_tenant = self.tenant is not None
         refused = self._limits.assign_tenant(self, tenant)
         # Restart the authentication timeout only when a valid token is lost, so that a client cannot extend the timeout
@@ -293,8 +302,8 @@ class Connection(asyncio.Protocol):
             return
         requests = self._pending[:count]
         del self._pending[:count]
-        # Charge all pending bytes to the first batch. That is enough, because nothing is read while requests are
-        # pending.
+        # Count the bytes of all pending requests as part of this batch, even if some requests stay pending. An exact
+        # split is not needed, because the connection reads no more input while requests are pending.
         charged_bytes, self._pending_bytes = self._pending_bytes, 0
         self._start_batch(requests, charged_bytes)
         self._proceed()
@@ -355,7 +364,7 @@ class Connection(asyncio.Protocol):
         """Update the count of unanswered request bytes. Return a refusal if it would exceed the shared limit."""
         held_bytes = self._parser.held_bytes + self._pending_bytes + self._session.in_flight_bytes
         held_bytes += self._large_bytes
-        # Round down, so that small requests do not change the shared count.
+        # Round down, so that small requests avoid the cost of updating the memory quota that connections share.
         held_bytes -= held_bytes % COUNTED_BYTES
         return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
 
@@ -376,7 +385,7 @@ class Connection(asyncio.Protocol):
     def _schedule_start(self) -> None:
         """Schedule the next batch of pending requests.
 
-        After a long batch, queue it with other clients' slow requests.
+        If the previous batch took much CPU time, the next batch takes turns with other clients' slow requests.
         """
         if self._is_start_scheduled:
             return
@@ -431,7 +440,7 @@ class Connection(asyncio.Protocol):
                 else:  # this tenant has too many unread replies on its connections
                     self._stop_writing()
                     self._loop.call_later(UNREAD_POLL_S, self.resume_writing)
-        except Exception:  # noqa: BLE001 - it must not reach the service, which serves other clients too
+        except Exception:  # noqa: BLE001 - do not raise into the service, which other clients share
             _log.exception("closing a connection after an internal error")
             self._outbox.clear()
             self.abort()
@@ -455,6 +464,6 @@ class Connection(asyncio.Protocol):
         return b"".join(ready)
 
     def _write(self, text: bytes) -> None:
-        # uvloop raises on a write to a closed transport, where asyncio only logs.
+        # Skip the write if the transport is closing, because uvloop would raise an exception.
         if text and not self._transport.is_closing():
             self._transport.write(text)

@@ -42,7 +42,7 @@ BROKEN: Final = b"broken"
 
 ``rid`` is that of the request that could not be parsed, or :data:`NO_RID`; ``rest`` is the error message.
 """
-# The rid of an error that belongs to no request. It is not a number, so no client mistakes it for one of its own.
+# The request id in an error reply that belongs to no request. It is not a number, so it cannot match a real request.
 NO_RID: Final = b"-"
 
 # The longest request line, not counting a body of declared length. Ordinary lines are far shorter.
@@ -52,14 +52,17 @@ MAX_SKIPPED_BYTES: Final = 64 * 1024 * 1024
 
 _MAX_RID: Final = 2**64 - 1
 _MAX_RID_DIGITS: Final = len(str(_MAX_RID))
-_MAX_LENGTH_DIGITS: Final = 18  # a LEN with more digits is refused without being converted
+# A body length (LEN) with more digits than this exceeds every limit, so it is refused without calling ``int``.
+_MAX_LENGTH_DIGITS: Final = 18
 _ZERO: Final = ord("0")
 _NUL: Final = b"\x00"
 _CR: Final = b"\r"
 _ACK: Final = b"ack"
 _DEQ: Final = b"deq"
-_COUNTED: Final = frozenset({b"enq", b"call"})  # RID VERB NAME LEN BODY
-_SETTLING: Final = frozenset({_ACK, b"touch"})  # RID VERB QUEUE ID
+# The verbs that declare the length of a body: RID VERB NAME LEN BODY.
+_COUNTED: Final = frozenset({b"enq", b"call"})
+# The verbs that act on a claimed task and have the form RID VERB QUEUE ID.
+_SETTLING: Final = frozenset({_ACK, b"touch"})
 _LINE_VERBS: Final = frozenset({_DEQ, _ACK, b"touch", b"nack", b"stats", b"ping", b"auth", b"help"})
 _USAGE_ERRORS: Final = {
     b"enq": b"LEN and BODY are missing or cannot be read: RID enq QUEUE LEN BODY",
@@ -120,13 +123,14 @@ class RequestParser:
         self.held_bytes = 0
         """The number of buffered bytes of an incomplete request."""
         self._max_body_bytes = max_body_bytes
-        # Limit a line to the size of a body too, because the fast path checks only the length of the whole line.
+        # A line must not exceed ``max_body_bytes`` either. The fast path of ``_parse`` checks only the length of the
+        # line, and would otherwise accept an oversized body.
         self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
         # The chunks of an incomplete request, and the size that they must reach before they are parsed again (0 if that
         # size is unknown).
         self._buffered: list[bytes] = []
         self._wanted_bytes = 0
-        # While skipping: the head of the request, and how many bytes of its body are still to come.
+        # While an oversized body is being discarded: the head of its request, and how many bytes are still to come.
         self._skipped: _Head | None = None
         self._skip_bytes = 0
         self._last_verb = b""  # the verb of the last request that ``feed`` has returned
@@ -185,7 +189,7 @@ class RequestParser:
         self._clear_buffer()
         lines = data.split(b"\n")
         tail = lines.pop()  # the bytes after the last line end
-        # ``_parse_slowly`` takes the further lines of a body from this iterator, so that the loop skips them.
+        # If a body spans several lines, ``_parse_slowly`` consumes them from this iterator, so the loop skips them.
         following = iter(lines)
         max_line_bytes = self._max_line_bytes
         append = requests.append
@@ -274,7 +278,8 @@ class RequestParser:
         """Discard the rest of an oversized body. Return the bytes after its line end; None until that arrives."""
         dropped = min(self._skip_bytes, len(data))
         self._skip_bytes -= dropped
-        after_body = b"".join(self._buffered) + data[dropped:]  # the buffer has at most a CR
+        # While a body is skipped, the buffer is empty or holds only the CR of the final CRLF.
+        after_body = b"".join(self._buffered) + data[dropped:]
         self._clear_buffer()
         if not after_body:
             return None
@@ -321,7 +326,7 @@ class RequestParser:
                 rid, _USAGE_ERRORS.get(verb, b"unknown verb; RID help lists all verbs")
             )
         words = line[verb_match.end() :]
-        if verb == _DEQ:  # its queue is the whole rest of the line
+        if verb == _DEQ:  # for ``deq``, the whole rest of the line is the queue's name
             return verb, rid, words, b""
         name, _, rest = words.partition(b" ")
         return verb, rid, name, rest
@@ -352,7 +357,7 @@ class RequestParser:
 
 
 def _canonical_rid(digits: bytes) -> bytes:
-    """Return a rid without leading zeros, as TaskQ echoes it."""
+    """Return a request id without leading zeros. The original TaskQ server strips them in its replies too."""
     rid = digits.lstrip(b"0") or b"0"
     if len(rid) > _MAX_RID_DIGITS or int(rid) > _MAX_RID:
         raise _BrokenStreamError(NO_RID, b"a request's id is at most 2^64 - 1")

@@ -24,7 +24,8 @@ Renderer: TypeAlias = Callable[[bytes, Any, int, Outcome], bytes]
 """``(rid, extra, log index, outcome) -> reply``, where ``extra`` is data saved from the request. Never raises."""
 
 LINE_END: Final = b"\n"
-SPACE: Final = b" "  # TaskQ's Go client reads the id of an ``acked`` up to a space
+# ``acked`` replies to TaskQ's Go client end with a space, because that client reads the task id up to a space.
+SPACE: Final = b" "
 # An error message is truncated to this length, because it can quote the client's input.
 MAX_ERROR_BYTES: Final = 1_000
 
@@ -67,7 +68,7 @@ def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
 
 
 def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes:
-    """Answer an ``ack``, with the connection's current ending."""
+    """Answer an ``ack``. The reply ends with ``ending.byte``: a line feed, or a space for TaskQ's Go client."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b acked %b %d%b" % (rid, row.queue.encode(), row.serial, ending.byte)
@@ -83,7 +84,7 @@ def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> byt
 
 
 def called(rid: bytes, verb: OperationVerb, index: int, outcome: Outcome) -> bytes:
-    """Answer a ``call`` of a verb that is an operation."""
+    """Answer a ``call`` request that ran as a single operation, such as a claim. ``verb`` renders the outcome."""
     try:
         return result(rid, index, verb.render(index, outcome))
     except Refusal as refusal:

@@ -59,7 +59,7 @@ class Session:
         assign_tenant: Callable[[str | None], Refused | None],
     ) -> None:
         self.ack_ending = AckEnding()
-        # Flow control: the connection reads the two counts, and sets ``is_paused``.
+        # For flow control, the connection reads ``in_flight`` and ``in_flight_bytes``, and sets ``is_paused``.
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
@@ -80,7 +80,8 @@ class Session:
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
         self._running_queries: set[asyncio.Task[list[bytes]]] = set()
-        self._long_polls: dict[asyncio.Task[list[bytes]], Query] = {}  # queries that wait
+        # The running queries that wait for a change, which can take minutes.
+        self._long_polls: dict[asyncio.Task[list[bytes]], Query] = {}
         # The subset of ``_running_queries`` whose requests are large.
         self._large_queries: dict[asyncio.Task[list[bytes]], Query] = {}
         self._drops_uploads = False
@@ -118,7 +119,9 @@ class Session:
                 return batch.final_response
             self._authenticate(*batch.auth_request)
             if batch.operations:
-                size_bytes = 0  # the first batch with operations carries the size of all requests
+                # This batch has counted the size of all requests as in flight, so later batches must not count it
+                # again.
+                size_bytes = 0
 
     def _start_batch(self, batch: Batch, requests: Sequence[Request], size_bytes: int) -> None:
         if batch.replies:
@@ -132,7 +135,8 @@ class Session:
                 self._service.submit(
                     part.operations, WatchedSink(sink, lambda: self._drops_uploads)
                 )
-                size_bytes = 0  # the first part releases all bytes when it is answered
+                # The callback of the first shard's part subtracts all of ``size_bytes``, so later parts subtract 0.
+                size_bytes = 0
         for wait in batch.waits:
             self._start_wait(wait)
         for query in batch.queries:
@@ -198,9 +202,13 @@ class Session:
             task.cancel()
 
     def abandon(self) -> None:
-        """Send no more replies, and cancel waiting claims and all queries. Small operations still take effect."""
+        """Clean up after the connection has closed: send no more replies, and cancel waiting claims and all queries.
+
+        Operations that were already submitted still take effect, except for large requests, which are dropped.
+        """
         self._is_abandoned = self._drops_uploads = True
-        # Break the reference cycle with the connection, because the garbage collector seldom scans old objects.
+        # Drop the connection's callbacks to break the reference cycle with it. Otherwise both objects would stay in
+        # memory for long, because the garbage collector seldom scans old objects.
         self._send = _send_nothing
         self._assign_tenant = _assign_nothing
         for waiting in self._waits:
@@ -317,7 +325,7 @@ class Session:
 
 
 class _WaitingClaim:
-    """One waiting claim."""
+    """A claim that waits for a task, with the means to render its reply and to cancel the wait."""
 
     __slots__ = ("cancel", "reply_spec")
 
