@@ -31,7 +31,10 @@ Sink: TypeAlias = Callable[[int, Sequence[Outcome]], None]
 """Called exactly once with ``(log index, one outcome per operation, in order)``. Must not raise."""
 
 HandoffListener: TypeAlias = Callable[[int, int, Claim, Outcome], None]
-"""Called with ``(log index, number, claim, outcome)`` when a waiting claim was executed. Must not raise."""
+"""Called when the backend has executed a waiting claim. Must not raise.
+
+The arguments are the log index, the number that was passed to ``Backend.wait``, the claim, and the claim's outcome.
+"""
 
 Ready: TypeAlias = Mapping[str, int]
 """Queue -> how many of its tasks became claimable."""
@@ -46,14 +49,17 @@ MAX_LISTING_BYTES: Final = 64 << 20  # the most bytes of values that one query l
 class TaskPage(NamedTuple):
     """A query for one page of a queue's tasks, or of the tasks that wait for a task. Result: :class:`TaskRows`.
 
-    A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page, unless a change
-    makes it, or one of its dependencies, wait for another task.
+    A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page, with one
+    exception. If a task gets a new dependency meanwhile, that task and its dependents move to the end of the listing
+    order.
     """
 
-    query: Tasks  # without ids; its queue may be "" if the tasks that wait for a task are listed
+    # The tasks to list. ``query.ids`` must be empty, and ``query.queue`` may be "" if ``after`` is set.
+    query: Tasks
     # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor from another backend restarts the listing.
     cursor: str
-    after: str = ""  # not a position: if set, list the tasks that wait for the task with this id
+    # A task id, not a page position. If set, only the tasks that depend on that task are listed.
+    after: str = ""
     # The listing may miss a task that starts to match the filter while the pages are being read.
     filter: TaskFilter = NO_FILTER
     # If the query names no queue, only tasks in queues that match these patterns are listed. Other tasks do not affect
@@ -106,16 +112,22 @@ class Load(NamedTuple):
     key_bytes: int
     # This node's disk space for new tasks, updated once a second. Unlimited for a backend without a local disk.
     disk_free_bytes: int = sys.maxsize
-    stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
-    value_file_bytes: int = 0  # the files that hold that part, including their unused space
-    key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})  # without the operators' tokens
-    # The disk space above ``min_disk_free_bytes`` that is left for new tasks, on the fullest of the replicas that a
-    # commit needs. May be negative.
+    # The part of ``value_bytes`` that is on disk and not in memory.
+    stored_bytes: int = 0
+    # The size of the files that hold the ``stored_bytes``, including their unused space.
+    value_file_bytes: int = 0
+    # The size of the idempotency records of each access token. Operators' tokens are left out.
+    key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})
+    # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. A commit needs a
+    # majority of the replicas, so this is the figure of the fullest replica in that majority.
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
-    overhead_bytes: int = 0  # see ``core.tables.overhead``
-    log_format: int = 1  # as in ``Status``
-    seq: int = 0  # the latest insertion number of a task
+    # The estimated memory for bookkeeping, such as queue objects and indexes; see ``core.tables.overhead``.
+    overhead_bytes: int = 0
+    # The version of the log format that is in force at this node.
+    log_format: int = 1
+    # Tasks are numbered in the order of insertion. This is the last number that was assigned.
+    seq: int = 0
 
     @property
     def logical_bytes(self) -> int:
@@ -133,7 +145,7 @@ class WorkerStatus(NamedTuple):
     """A client that is waiting for tasks at a node, or did so recently. All times are log times."""
 
     name: str
-    # When the worker was first seen. A reconnect resets this, unless the name identifies a process.
+    # When the worker was first seen. A reconnect resets this time, unless ``name`` is unique to one worker process.
     since: int
     last_seen_at: int
     queues: tuple[str, ...]
@@ -153,11 +165,13 @@ class MemberStatus(NamedTuple):
     lag: int  # how many committed entries it has not applied yet
     last_contact_ms: int  # time since the member was last heard from; -1: never
     version: str
-    # "ok"; "off": the clock is too far off for the member to lead; "split": no majority agrees on the time.
+    # The health of the member's clock: "ok", "off" (too far from the other clocks for the member to become leader) or
+    # "split" (no majority of the members agrees on the time).
     clock: str = "unknown"
     clock_offset_ms: int | None = None  # offset from the median of the voters' clocks
-    # The log index up to which the member's applied hash equals this node's; 0 if unknown. For this node itself: the
-    # index up to which it matches another member.
+    # Members compare hashes of the entries that they have applied. This is the log index up to which the member is
+    # known to match this node; 0 if unknown. In this node's own row, it is the index up to which another member
+    # matches.
     verified: int = 0
     workers: Sequence[WorkerStatus] = ()  # the workers that the member last reported
     up_ms: int | None = None  # uptime; None if unknown
@@ -166,11 +180,13 @@ class MemberStatus(NamedTuple):
     # Time since ``is_full`` or ``disk_stalled`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
     is_voter: bool = True  # False for a learner, also while its role is "lost"
-    # The following fields are the member's own view. ``diagnostics.node_problems`` combines the views of all members.
+    # ``leader``, ``unreachable`` and ``warnings`` are what the member itself reports. ``diagnostics.node_problems``
+    # combines the views of all members.
     leader: str = ""  # the leader that it knows, if any
     unreachable: Sequence[str] = ()  # the members from which it gets no reports
     warnings: Sequence[str] = ()  # human-readable problems of that node
-    is_relayed: bool = False  # it is "lost" to this node, but another member passes on its reports
+    # True if this node cannot reach the member directly, but gets its status reports through another member.
+    is_relayed: bool = False
     # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
@@ -178,8 +194,10 @@ class MemberStatus(NamedTuple):
     # unlimited.
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
-    has_lost_commits: bool = False  # it has stopped, because the leader lacks committed entries
-    has_diverged: bool = False  # its applied hash differs from this node's, and both keep running
+    # True if the member has stopped because it has committed entries that the leader lacks.
+    has_lost_commits: bool = False
+    # True if the member's hash of the applied entries differs from this node's, and both nodes are still running.
+    has_diverged: bool = False
     outage: str = ""  # why it has been unable to serve for some seconds; "" if it can serve
 
 
@@ -194,7 +212,7 @@ class Capacity(NamedTuple):
     max_key_bytes: int = sys.maxsize
     database_bytes: int = 0
     max_database_bytes: int = sys.maxsize
-    # The member with the least free disk space among the replicas that a commit needs.
+    # The member whose disk limits new tasks: the fullest replica in the majority that a commit needs.
     disk_node: str = ""
 
 
@@ -210,20 +228,23 @@ class Status:
     leader: str  # "" while none is known
     index: int  # the last log index that this node has applied
     members: tuple[MemberStatus, ...]
-    log_format: int = 1  # as applied by this node; selects the ``core.rules`` in force
+    # The log format as of the last applied entry. It selects the version of the state machine's rules (``core.rules``).
+    log_format: int = 1
     comparisons: int = 0  # state comparisons with other members since this node started
     warnings: tuple[str, ...] = ()  # human-readable problems of this node
-    failures: tuple[str, ...] = ()  # see ``lasting_failure``; the service adds them to the warnings
+    # Messages about background work that keeps failing (``lasting_failure``). The service adds them to ``warnings``.
+    failures: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
     outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
-    # False after a restart, while the state may be older than one that this node has served. Stale reads then fail.
+    # False while a restarted node is still catching up to the state that it had before the restart. Even stale reads
+    # fail meanwhile, so that they never return older data than before.
     is_restored: bool = True
     # The ids of the tasks whose values or logs this node cannot read.
     damaged_tasks: tuple[str, ...] = ()
     repaired_values: int = 0  # damaged values that this node has replaced since it started
-    # Over half of a port's connections are in use; set by ``Service.cluster``.
+    # True if a port of this node uses over half of its connection limit. ``Service.cluster`` sets this field.
     is_crowded: bool = False
     # The log time since which this node has served without an outage, or None during one; set by ``Service.cluster``.
     serving_since_ms: int | None = None
@@ -246,7 +267,8 @@ class InboxTask(NamedTuple):
     may_change: bool  # the application has the permission ``change`` on the queue
     is_new_id: bool  # the database has generated the id
     is_json: bool  # ``value`` is JSON text
-    fields: str  # all but the value, as the JSON of a ``wire.Insert``
+    # All fields of the task except its value, as the JSON of a ``wire.Insert``.
+    fields: str
     value: bytes
 
 
@@ -273,7 +295,8 @@ class InsertValidator(Protocol):
 
 # The values of ``MemberDigest.state``.
 SAME: Final = "same"
-DIFFERENT: Final = "different"  # from the majority, or from the leader if there is no majority
+# The member's digest differs from that of the majority. If no digest has a majority, it differs from the leader's.
+DIFFERENT: Final = "different"
 PENDING: Final = "pending"  # the member is still computing its digest
 SILENT: Final = "silent"  # the member is unreachable
 DAMAGED: Final = "damaged"  # the member has no digest, because one of its values is damaged
@@ -382,7 +405,7 @@ def too_old(node: str, log_format: int) -> str:
 # --- the protocols ----------------------------------------------------------------------------
 
 WorkersOf: TypeAlias = Callable[[], Sequence[WorkerStatus]]
-"""Returns the workers that this node has seen. As a default value, the builtin ``list`` returns none."""
+"""A callback that returns the workers that this node has seen. Pass the builtin ``list`` to report no workers."""
 WarningsOf: TypeAlias = Callable[[], Sequence[str]]
 """Returns the current warnings of this node."""
 
@@ -431,14 +454,15 @@ class EventListener(Protocol):
         ...
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
-        """Called with ``ApplyResult.logged`` if an applied entry has added to logs or written docs."""
+        """Called after an entry has appended to task logs or written docs. ``ids`` is ``ApplyResult.logged``."""
         ...
 
 
 class LongPoll(Claim):
     """A claim that waits if it finds no task.
 
-    The backend may apply a later ``Modify`` first, so that the claim can get a task from that ``Modify``.
+    The backend may move this claim behind a ``Modify`` that was submitted later, so that the claim can get a task from
+    that ``Modify``.
     """
 
     __slots__ = ()
@@ -502,8 +526,8 @@ class Backend(Protocol):
     def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         """Return the rows with their values in memory, and None for each row whose value is damaged.
 
-        This method is for the rows that an event listener gets. The listener must call it before returning, because the
-        values of deleted tasks do not stay on disk. Outcomes, query results and exports do not need it.
+        An event listener gets rows whose values may be on disk. It must call this method before it returns, because the
+        values of deleted tasks do not stay on disk. Outcomes, query results and exports are loaded automatically.
         """
         ...
 
@@ -519,7 +543,7 @@ class Backend(Protocol):
         ...
 
     def next_due_ms(self) -> int | None:
-        """Return the earliest log time at which a task can become ready by itself, or None if no task will."""
+        """Return the earliest log time at which a task can become ready by a timer, such as a delay; None if never."""
         ...
 
     def has_batch(self, queue: str) -> bool:
@@ -598,7 +622,8 @@ class Backend(Protocol):
         The copy is at least as new as this call. With ``stale`` it may be older, and no other node is asked. A slow
         consumer does not block other requests. Close the iterator if you do not exhaust it.
 
-        With ``prefix``, yield the records of that fenced prefix instead; see ``core.snapshots.prefix_copy``.
+        With ``prefix``, yield only the records of that queue name prefix, which must be fenced (closed to clients for a
+        move between shards); see ``core.snapshots.prefix_copy``.
 
         Raises:
             BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from
@@ -627,7 +652,7 @@ class Backend(Protocol):
         ...
 
     async def purge(self) -> None:
-        """Remove everything from this node's log, snapshots and value files that its state no longer contains.
+        """Erase the remains of deleted data from this node's log, snapshots and value files.
 
         This costs a copy of the value files and up to two snapshots, or more with little disk space. It waits without a
         limit for followers that are catching up, for running exports, and for disk space. One call at a time.

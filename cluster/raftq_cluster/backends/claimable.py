@@ -1,4 +1,4 @@
-"""The claimable tasks that a backend reports to its ``on_ready`` listener after it has loaded another state."""
+"""Count the claimable tasks for a backend's ``on_ready`` listener after a snapshot has replaced the state."""
 
 from collections.abc import Iterator, Mapping
 

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Final
 
 CHECK_INTERVAL_S: Final = 0.25
-FREEZE_NS: Final = 1_000_000_000  # a longer time between two checks is a freeze
+# The process counts as frozen if more than this time passes between two checks.
+FREEZE_NS: Final = 1_000_000_000
 
 
 class FreezeDetector:
@@ -35,7 +36,8 @@ class FreezeDetector:
 
     def pop_freeze(self) -> bool:
         """Return whether the process was frozen since the last call."""
-        # Check here too: after a freeze, the event loop serves its sockets before it runs the timer.
+        # Check now instead of relying on the timer. After a freeze, the event loop handles requests before timers, so
+        # the timer may not have noticed the freeze yet.
         self._check()
         was_frozen, self._was_frozen = self._was_frozen, False
         return was_frozen

@@ -9,8 +9,10 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-LASTING_S: Final = 5.0  # longer than a failover, which is reported as an outage
-# A failure is forgotten if the work is not retried for this long. Every retry loop has a shorter interval.
+# A failure causes a warning after this long. A failover takes less time, so it causes no such warning.
+LASTING_S: Final = 5.0
+# A failure is forgotten if the work is not retried for this long. All loops retry more often than this, so only work
+# that has stopped is forgotten.
 FORGET_S: Final = 90.0
 
 _log: Final = logging.getLogger(__name__)

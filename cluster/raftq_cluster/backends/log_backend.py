@@ -44,7 +44,8 @@ from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
 
-# ``WaitingClaims`` identifies a claim by its process and its number. Here all claims wait in one process.
+# ``WaitingClaims`` identifies a claim by its process and its number. This backend tracks only the claims of its own
+# process, so it uses a constant as the process id.
 _THIS_PROCESS: Final = 0
 
 
@@ -209,7 +210,8 @@ class LogBackend(ABC):
     async def export(
         self, *, stale: bool = False, prefix: str = ""
     ) -> AsyncIterator[Sequence[Record]]:
-        await self.read(Time(), stale=stale)  # makes the tasks that are due ready
+        # The read first makes all due tasks ready, unless ``stale`` is set. Its result is not needed.
+        await self.read(Time(), stale=stale)
         with closing(export_records(self._machine, prefix)) as batches:
             async with aclosing(self._load_records(batches)) as loaded:
                 async for records in loaded:

@@ -33,7 +33,11 @@ def wall_clock_ms() -> int:
 
 
 class MemoryBackend(LogBackend):
-    """A ``Backend`` that writes nothing to disk. ``freezes`` reports outages; see ``LogBackend`` for the rest."""
+    """A ``Backend`` that writes nothing to disk.
+
+    ``freezes`` detects pauses of this process, after which leases are extended. For the other arguments, see
+    ``LogBackend``.
+    """
 
     def __init__(
         self,

@@ -24,7 +24,8 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.history import HistoryEvent
 
-# Limit on the empty entries that finish deferred work. Each takes up to a few milliseconds.
+# The state machine spreads large changes over several entries. To finish such a change, a recovery applies at most this
+# many empty entries, each of which takes up to a few milliseconds.
 _MAX_EMPTY_ENTRIES: Final = 10_000
 
 
@@ -61,11 +62,11 @@ class Skipped(NamedTuple):
 
 
 class Recovery:
-    """The decisions that get a replay past the poison entry ``index`` and all later ones.
+    """Replays a log past the entries on which the state machine raises, and records what it had to leave out.
 
-    Load the snapshot and call :meth:`replay` until it returns True. ``builds_rows`` says whether a starting node builds
-    the task rows of outcomes. The replay does the same, so that it raises where a restart raises. ``listener`` gets the
-    events for the job history, and is restarted for each replay.
+    ``index`` is the first such entry. Call :meth:`replay` with a freshly loaded snapshot until it returns True.
+    ``builds_rows`` says whether a starting node builds the task rows of outcomes. The replay does the same, so that it
+    raises where a restart raises. ``listener`` gets the events for the job history, and is restarted for each replay.
     """
 
     def __init__(
@@ -74,8 +75,10 @@ class Recovery:
         self._listener = listener
         self._index = index
         self._builds_rows = builds_rows
-        self.split: dict[int, str] = {}  # log index -> what the whole entry raised
-        self.skipped: dict[tuple[int, int], Skipped] = {}  # by log index and position in the entry
+        # The entries that raised and are now applied one operation at a time. Maps the log index to the error.
+        self.split: dict[int, str] = {}
+        # The operations that are left out, by log index and position in the entry.
+        self.skipped: dict[tuple[int, int], Skipped] = {}
         self.frozen_from: int | None = None  # the first entry that does not advance the log time
         self.stopped_at: int | None = None  # the first entry that is not in the state
 
@@ -102,7 +105,7 @@ class Recovery:
 
     def _time_of(self, entry: PoisonEntry) -> int:
         is_frozen = self.frozen_from is not None and entry.log_index >= self.frozen_from
-        # 0 leaves the log time unchanged, because it never goes back.
+        # To freeze the log time, return 0: the state machine ignores a timestamp that is earlier than its log time.
         return 0 if is_frozen else entry.now_ms
 
     def _apply_whole(self, machine: Machine, entry: PoisonEntry) -> bool:
@@ -192,7 +195,8 @@ def _apply_and_settle(
     index = machine.index
     marks: list[HistoryEvent] = []
     for count in range(_MAX_EMPTY_ENTRIES):
-        machine.index = index - 1  # ``apply`` demands a higher index
+        # Rewind the index so that it can be reused, because ``apply`` requires an index above the last one.
+        machine.index = index - 1
         marks += machine.apply(
             index, now_ms, machine.prng.state, [] if count else [operations]
         ).history

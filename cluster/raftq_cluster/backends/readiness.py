@@ -17,7 +17,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 TICK_S: Final = 0.25
-# Longer than an election after a leader has gone silent (0.5 to 1.25 s), and well below the timeout of ``App`` (5 s).
+# A probe that takes longer than this starts an outage. A normal leader election (0.5 to 1.25 s) stays below the limit.
+# The client's timeout (5 s in ``App``) is well above it, which leaves the client time to try another node.
 PROBE_TIMEOUT_S: Final = 1.5
 
 

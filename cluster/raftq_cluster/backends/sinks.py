@@ -15,7 +15,7 @@ _log: Final = logging.getLogger(__name__)
 
 
 class WatchedSink:
-    """A sink that tells whether its caller is gone, so that ``uploads`` can drop a large operation."""
+    """A callback for outcomes that also tells whether its caller is gone. If so, ``uploads`` stops sending for it."""
 
     __slots__ = ("_sink", "is_abandoned")
 
@@ -28,14 +28,17 @@ class WatchedSink:
 
 
 def wrapping(sink: Sink, wrapper: Sink) -> Sink:
-    """Return ``wrapper``, a sink that forwards to ``sink``, marked as abandoned whenever ``sink`` is abandoned."""
+    """Return ``wrapper`` with the ``is_abandoned`` check of ``sink``, if any. ``wrapper`` must forward to ``sink``."""
     return WatchedSink(wrapper, sink.is_abandoned) if isinstance(sink, WatchedSink) else wrapper
 
 
 def submitted(
     submit: Submit, operations: Sequence[Operation]
 ) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
-    """Submit operations, and return a future for the log index and their outcomes. Cancel it to drop an upload."""
+    """Submit operations, and return a future for the log index and their outcomes.
+
+    Cancelling the future aborts a large operation that is still being sent in parts.
+    """
     future = asyncio.get_running_loop().create_future()
 
     def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:

@@ -37,16 +37,18 @@ class _Counts(NamedTuple):
 def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Record], None, None]:
     """Yield the records of the current state, each in a list of its own. Close the generator if you stop early.
 
-    With ``prefix``, yield only the records of that prefix, which must be fenced.
+    With ``prefix``, yield only the records of that prefix, which must be fenced (closed to clients for a move between
+    shards).
 
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now, or (after the last record) records are
             missing. ``change_refused``: the prefix cannot be separated from the others.
     """
     refuse_while_importing(machine)
-    # The state machine spreads these two kinds of work over several log entries. Refuse the export meanwhile, because
-    # it has no records for the unfinished part.
-    is_unblocking_dependents = bool(machine.links.ended)  # the dependents of ended tasks
+    # The state machine spreads two kinds of work over several log entries: unblocking dependents, and applying new
+    # settings. An export cannot represent such unfinished work, so refuse it meanwhile.
+    # Some tasks still wait for a dependency that has already ended.
+    is_unblocking_dependents = bool(machine.links.ended)
     is_applying_settings = bool(machine.pending_patterns)  # some queues still have old settings
     if is_unblocking_dependents or is_applying_settings:
         raise BackendError("unavailable", _BULK_CHANGE)
@@ -67,7 +69,8 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     # One record at a time, because a single value can have megabytes, and the caller may want to pause after it.
     with closing(machine.snapshot(chunk_records=1)) as snapshot:
         for chunk in snapshot:
-            # Export unsorted tasks as ready, because the importing store puts every task into its queue's order.
+            # ``UNSORTED`` tasks are ready, but not yet sorted after a change of their queue's order. Export them as
+            # ``READY``, because the importing store sorts every task anyway.
             records = [(READY, *row[1:]) if row[0] == UNSORTED else row for row in chunk]
             counts.update([record[0] for record in records])
             yield records

@@ -25,8 +25,8 @@ from raftq_cluster.core.outcomes import Imported, NotDone, Outcome, Refused
 from raftq_cluster.core.snapshots.export import ExportDigest
 from raftq_cluster.core.snapshots.snapshot import Record
 
-# Limit of parts that are submitted but not applied yet. They can all end up in one log entry, which takes about 20 ms
-# to apply if each task has its own queue.
+# The most parts of an import that are submitted but not applied yet. The limit is low because they can all end up in
+# one log entry. Four parts take up to about 20 ms to apply.
 MAX_IN_FLIGHT: Final = 4
 RETRY_TIMEOUT_S: Final = 30.0  # how long a step is retried; enough for several elections
 _RETRY_DELAY_S: Final = 0.05

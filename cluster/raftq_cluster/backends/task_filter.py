@@ -1,4 +1,4 @@
-"""Select tasks by their group, error, key, time and text, where they are stored. Pure.
+"""Filter the state machine's tasks by their group, error, key, time and text. Pure.
 
 Text is searched in the raw stored JSON, because decoding a million values would take ten times as long. JSON can encode
 the same text in several ways, so the search tries the encodings that common libraries produce.
@@ -16,17 +16,20 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 
-# A listing does not search values that are longer than this or are on disk. Its caller searches them in a thread.
+# ``may_select`` searches only values that are in memory and at most this long. It lets other tasks pass, and the caller
+# of the listing then searches their values in a thread.
 MAX_SEARCHED_BYTES: Final = 64 << 10
 # The cost of examining one task. The unit is the cost of searching one byte, about a nanosecond.
 TASK_COST: Final = 1_000
 _MASK_COST: Final = 20_000
-_CHUNK_BYTES: Final = 1 << 20  # a thread releases the GIL between two chunks
+# Large values are searched in chunks of this size, so that the searching thread can release the GIL in between.
+_CHUNK_BYTES: Final = 1 << 20
 _RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
-    lambda text: json.dumps(text, ensure_ascii=False)[1:-1],  # escaped inside a JSON string
-    # Shown as ``a=1, b=2`` in task lists, but stored as a JSON object.
+    # Each function turns the search text into a form that stored JSON may have. This one escapes it as a JSON string.
+    lambda text: json.dumps(text, ensure_ascii=False)[1:-1],
+    # Task lists show arguments as ``a=1, b=2``, so convert such text to the JSON object syntax in which it is stored.
     lambda text: re.sub(r"(\w)=", r'\1":', re.sub(r", (?=\w+=)", ',"', text)),
-    # Printed with spaces, but stored as compact JSON.
+    # JSON is printed with spaces but stored without them, so remove the spaces after ":" and ",".
     lambda text: text.replace('": ', '":').replace(", ", ","),
     # Python escapes non-ASCII characters.
     lambda text: "".join([char if char.isascii() else json.dumps(char)[1:-1] for char in text]),
@@ -79,7 +82,7 @@ NO_FILTER: Final = TaskFilter()
 
 
 def _time_of(task: Task) -> int:
-    """Return when a task ended or was dead-lettered, which is its last change, or else when it was inserted."""
+    """Return the time that the filter ``since`` tests: the last change if the task is over, otherwise its insertion."""
     is_over = task.has_ended() or task.is_dead_lettered() or task.is_cancelled()
     return task.modified if is_over else task.created
 
@@ -100,7 +103,8 @@ def _has_text(text: str, id_: str, key: str, value: bytes) -> bool:
 
 
 def _contains(data: bytes, spellings: Iterable[bytes]) -> bool:
-    if len(data) > 2 * _CHUNK_BYTES:  # the chunks overlap by more than the longest spelling
+    # Search large data in chunks. The chunks overlap, so that a match across a boundary is still found.
+    if len(data) > 2 * _CHUNK_BYTES:
         starts = range(0, len(data), _CHUNK_BYTES)
         return any(
             _contains(data[start : start + _CHUNK_BYTES + MAX_SEARCHED_BYTES], spellings)

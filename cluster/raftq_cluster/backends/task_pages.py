@@ -36,7 +36,8 @@ TASKS_PER_STEP: Final = 10_000  # tasks examined per event loop iteration: a few
 # The most event loop iterations that one request with a filter spends searching.
 SEARCH_STEPS: Final = 20
 MAX_CACHED_LISTINGS: Final = 8  # how many listings are cached at a time
-CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
+# A cached listing is evicted after this long, because it keeps deleted tasks in memory.
+CACHE_LIFETIME_S: Final = 60.0
 _BATCH_TASKS: Final = 500
 _seq: Final = attrgetter("seq")
 
@@ -55,7 +56,8 @@ class _Cursor(NamedTuple):
 
     last_seq: int = 0  # insertion number of the last task that earlier pages have examined
     start_index: int = 0  # the log index at which the listing began
-    moves: int = 0  # how often the prefix had moved between shards when the listing began
+    # How often the queue had moved between shards when the listing began. Another move restarts the listing.
+    moves: int = 0
 
     @classmethod
     def parse(cls, text: str) -> "_Cursor":
@@ -71,7 +73,7 @@ class _Run(NamedTuple):
     """Some tasks of a listing, sorted by insertion."""
 
     tasks: Sequence[Task]
-    # A copy of their insertion numbers, which stays sorted if a task gets a new one.
+    # The tasks' insertion numbers, for binary search. They are copied, because ``Task.seq`` can change after sorting.
     seqs: Sequence[int]
 
 
@@ -89,7 +91,7 @@ class _CachedListing(NamedTuple):
     steps: Iterator[None]  # the remaining steps that fill ``runs``
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
-        """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
+        """Return whether this cached listing was built from ``machine``, at log index ``start_index`` or later."""
         return self.machine is machine and self.as_of >= start_index
 
 
@@ -188,10 +190,15 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
 
 
 def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[None]:
-    """Add the tasks that wait for ``listing.after``, or else those of its queue, to ``runs``. Yield between steps."""
+    """Add the tasks of a listing to ``runs``, and yield between steps.
+
+    If ``listing.after`` is set, these are the tasks that depend on that task. Otherwise they are the tasks of
+    ``listing.queue``.
+    """
     name, awaited_id, wanted, readable = listing
     if awaited_id:
-        # Exclude the tasks of other queues before filtering, or the length of a page would reveal whether they match.
+        # Drop the tasks of queues that the caller may not see before applying the filter. Otherwise the length of a
+        # page would reveal whether those hidden tasks match the filter.
         followers = machine.links.dependents.get(awaited_id, {}).values()
         queues = {task.queue.name for task in followers}
         queues = (
@@ -203,12 +210,13 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
         return
     if (queue := machine.queues.get(name)) is None:
         return
-    # The queue can change between two steps. A view has the tasks of one moment without copying them.
+    # The queue can change between two steps, so iterate over views, which keep showing the tasks of this moment.
     if queue.groups is None:
         yield from _select(chain(queue.ready.marked_view(), queue.waiting.view()), wanted, runs)
         return
-    # Read the groups one at a time, because views of all groups at once would copy most tasks. A task that leaves its
-    # group before that group is read moves to ``waiting``, which records it in ``added``.
+    # Read the groups one at a time, because views of all groups at once would copy most tasks. A ready task can move to
+    # ``waiting`` before its group is read. So that it is not missed, ``added`` collects all tasks that enter
+    # ``waiting`` meanwhile.
     waiting = queue.waiting
     groups = queue.groups
     added: list[Task] = []
@@ -237,7 +245,7 @@ def _select(members: Iterable[Task | None], wanted: TaskFilter, runs: list[_Run]
 
 
 def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task], bool]:
-    """Examine tasks for one step. Return those that may match, and whether none is left."""
+    """Examine tasks until one step's budget is spent. Return the possible matches, and whether all were examined."""
     if wanted == NO_FILTER:
         selected = list(islice(tasks, TASKS_PER_STEP))
         return selected, len(selected) < TASKS_PER_STEP
@@ -274,7 +282,8 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
                 if not has_filter or wanted.may_select(task):
                     row = task.row(has_value)
                     rows.append(row if has_value or not row.optional else row.without_value())
-                    if wanted.text:  # a job's result is not searched, but it is loaded
+                    # A text search also loads the job's header and result, so charge their size to the budget.
+                    if wanted.text:
                         budget -= side_bytes(row.optional)
             budget -= per_task
             if len(rows) == query.limit or budget <= 0:

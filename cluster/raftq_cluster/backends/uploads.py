@@ -50,7 +50,7 @@ _BUSY: Final = Refused(
 
 
 def payload_bytes(operation: Any) -> int:
-    """Return the size of an operation's byte strings. The most frequent kinds take a shortcut."""
+    """Return the total size of the byte strings in an operation; 0 for the kinds that are never split into parts."""
     kind = operation[KIND]
     if kind != op.MODIFY:
         return _bytes_in(operation) if kind in _WITH_RECORDS else 0
@@ -117,7 +117,10 @@ class Uploader:
         index: int,
         outcomes: Sequence[Outcome],
     ) -> None:
-        """Collect ``outcomes``. Then submit the small operations at the front of ``left``, or else one large one."""
+        """Add ``outcomes`` to ``done``, and submit the next operations of ``left``. Call ``sink`` when none is left.
+
+        Consecutive small operations are submitted together. A large operation is uploaded alone.
+        """
         done += outcomes
         proceed = partial(self._submit_in_turn, left, done, sink)
         small: list[op.Operation] = []

@@ -26,7 +26,8 @@ SETTLE: Final = 4  # the ``kind`` of ``Settle``
 # An arrival mode. In a change, the caller holds the task until the time ``ms``; a past time releases the task now.
 HOLD_UNTIL: Final = 4
 
-# A special request fingerprint; a real hash practically never equals it.
+# A request fingerprint that means: store only the idempotency key, not the outcome. A real fingerprint is a hash, which
+# practically never equals these bytes.
 DEDUPLICATE: Final = b"key only"
 
 # What a settle operation does to a dequeued task.

@@ -14,7 +14,8 @@ RENEWED: Final = 3
 EXPIRED: Final = 4  # the lease expired, and the task is ready again
 RETRIED: Final = 5  # an attempt has failed, and there will be another one
 FAILED: Final = 6  # the task was moved to another queue with an error
-DONE: Final = 7  # the holder deleted the task, or moved it on without an error
+# The client that held the task deleted it, or moved it to another queue without an error.
+DONE: Final = 7
 MOVED: Final = 8  # a move to another queue that is neither ``FAILED`` nor ``DONE``
 RELEASED: Final = 9  # the task was released or unblocked, without counting an attempt
 CHANGED: Final = 10  # any other change within a queue
@@ -38,7 +39,8 @@ class Event(NamedTuple):
     ``queue`` is the queue in which the task was before the event, or the pattern whose settings changed. ``by`` is the
     claimant that made the change; for ``EXPIRED``, the claimant whose lease expired. For ``CLAIMED``, ``ms`` is how
     long the task had been ready. Otherwise it is the time at which the task becomes ready, and 0 means now. ``to`` is
-    the queue to which the task was moved. Only the ``CLAIMED`` of a batch's last task has ``batch_size``.
+    the queue to which the task was moved. If tasks are claimed as a batch, ``batch_size`` is set only in the
+    ``CLAIMED`` event of the last task.
     """
 
     kind: int

@@ -62,7 +62,8 @@ def _names_in(operation: Any) -> Iterator[str]:
         yield from _used_fields(op.Configure, operation)
     elif operation[KIND] == op.CHANGE_SETTINGS:
         yield from _used_fields(op.Configure, operation.settings)
-        for name in operation.fields:  # includes the settings that the operation removes
+        # Yield every named setting too, because a setting that is being removed is None, and so was skipped above.
+        for name in operation.fields:
             yield f"Configure.{name}"
 
 

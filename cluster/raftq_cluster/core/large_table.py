@@ -9,7 +9,8 @@ from collections.abc import Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final
 
-MAX_DICT_ITEMS: Final = 1_200_000  # resizing a dict of this size takes 0.1 to 0.2 s
+# A dict with more items becomes a ``LargeTable``. Resizing a dict of this size already takes 0.1 to 0.2 s.
+MAX_DICT_ITEMS: Final = 1_200_000
 _PARTS: Final = 256
 
 

@@ -41,18 +41,20 @@ _TYPES: Final = tuple(LOG_OF)  # an encoded record stores its type as an index i
 _HEAD: Final = Struct("<BqI")
 _LENGTHS: Final = Struct("<5I")
 ENTRY_BYTES: Final = _HEAD.size
-"""The size of an entry without its value."""
+"""The encoded size of a journal record (type ``ENTRY``), not counting its value."""
 MESSAGE_BYTES: Final = _HEAD.size + _LENGTHS.size
-"""The size of any other record without its value and its strings."""
+"""The encoded size of an inbox or stream record, not counting its value and its strings."""
 
 
 class LogRecord(NamedTuple):
-    """A record of a log. ``at`` is the log time of its append, and ``value`` is JSON, or b"" if it has none.
+    """A record in a task's journal, inbox or stream.
 
-    An entry has no strings. A signal has its ``name``, ``id`` and ``sender``, and its ``by`` as ``text``. Its
-    ``reason_code`` says whether the sender is a token. A cancellation has its ``sender``, and the reason as ``text``.
-    The outcome of a child has the child's ``id`` and ``reason_code``, and its error as ``text``. A record of a stream
-    has its step as ``name``.
+    ``at`` is the log time at which it was appended. ``value`` is JSON, or b"" if there is no value.
+
+    The string fields depend on ``type``. A journal entry uses none. A signal uses ``name``, ``id`` and ``sender``;
+    ``text`` is the person for whom it was sent, and ``reason_code`` says whether the sender is an access token. A
+    cancellation has its ``sender``, and the reason as ``text``. The outcome of a child has the child's ``id`` and
+    ``reason_code``, and its error as ``text``. A record of a stream has its step as ``name``.
     """
 
     type: str

@@ -33,8 +33,10 @@ DOC_CHANGE: Final = "doc_change"
 DOC_DELETE: Final = "doc_delete"
 DOC_DEPEND: Final = "doc_depend"
 DOC_LEASE: Final = "doc_lease"
-DOC_CLAIM: Final = "doc_claim"  # a set of a ClaimDocs
-TASK: Final = "task"  # the task of a ClaimDocs
+# One of the doc sets that a ``ClaimDocs`` operation claims.
+DOC_CLAIM: Final = "doc_claim"
+# The task whose lease a ``ClaimDocs`` operation wants the docs to share.
+TASK: Final = "task"
 
 # The values of ``FailedPart.reason`` and ``FailedDoc.reason``.
 EXISTS: Final = "exists"
@@ -43,9 +45,11 @@ VERSION: Final = "version"
 CLAIMED: Final = "claimed"
 POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
 CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
-UNREAD_MESSAGES: Final = "unread_messages"  # the inbox does not end at ``seen``
+# The task's inbox has changed since the caller read it, so its end is not at ``ChangeOptions.seen``.
+UNREAD_MESSAGES: Final = "unread_messages"
 
-STORE_FULL: Final = "store_full"  # a ``Refused.code``
+# The value of ``Refused.code`` when a storage limit is reached.
+STORE_FULL: Final = "store_full"
 
 
 class TaskRow(NamedTuple):
@@ -117,7 +121,7 @@ OPTIONAL_POSITION: Final = TaskRow._fields.index("optional")
 
 
 class DocRow(NamedTuple):
-    """All fields of a doc. Version, claimant and end of the lease belong to its set."""
+    """All fields of a doc. All docs with the same key share ``version``, ``claimant`` and ``at`` (the lease's end)."""
 
     namespace: str
     id: str
@@ -156,9 +160,10 @@ ValueRow: TypeAlias = TaskRow | ChunkRow
 
 
 class LogPage(NamedTuple):
-    """Some records of a log that has the positions ``start <= position < end``.
+    """One page of a task's journal, inbox or stream. ``log_records.records_of`` decodes its records.
 
-    ``log_records.records_of`` returns them. The first has the position ``position``; ``chunks`` may begin before it.
+    The whole log spans the positions from ``start`` up to but excluding ``end``. The page begins at ``position``,
+    although its first chunk may also contain earlier records.
     """
 
     start: int
@@ -183,7 +188,7 @@ class LogsRead(NamedTuple):
 
 
 class StatusRow(NamedTuple):
-    """The status of a task, as JSON, and whether it is a workflow that has yet to complete a cancellation."""
+    """A task's status as JSON. ``is_cancelling`` is True for a workflow that is cancelled but has not ended yet."""
 
     id: str
     status: bytes
@@ -217,7 +222,7 @@ class Posted(NamedTuple):
 
 
 class Modified(NamedTuple):
-    """The new rows, each list in the order of the request. In the response to a retry, the rows have no values.
+    """The rows that a ``Modify`` has written, in the order of the request. A retry gets rows without values.
 
     ``sets`` has one row for each ``SetLease``.
     """
@@ -284,7 +289,8 @@ class FailedPart(NamedTuple):
     """
 
     part: str
-    position: Number  # index in the modification's list that ``part`` names
+    # The index of the failed part in its list, for example in ``Modify.inserts`` if ``part`` is "insert".
+    position: Number
     id: str
     reason: str
     version: Number = -1
@@ -343,7 +349,7 @@ class NotDone(NamedTuple):
     detail: str = ""
 
 
-# Add a class only at the end, because the applied hash contains their positions.
+# Add new classes only at the end. Nodes compare a hash that includes each outcome's position in this union.
 Outcome: TypeAlias = (
     Claimed
     | Modified
@@ -387,22 +393,27 @@ class QueueStats(NamedTuple):
     # The count that ``max_running`` limits: claimed tasks or batches, plus started workflows. None means that it equals
     # ``claimed``.
     running: int | None = None
-    woken: int | None = None  # the ready tasks that are started workflows; None if there are none
-    suspended: int = 0  # included in ``delayed``
+    # How many of the ready tasks are workflows that have run before and wait to continue; None instead of 0.
+    woken: int | None = None
+    # How many of the ``delayed`` tasks are suspended workflows, which a message can wake.
+    suspended: int = 0
     pool: str | None = None  # the function's worker pool; None for the default pool
     burst: int | None = None
-    snoozed_until: int | None = None  # if a worker has snoozed the whole queue
+    # If a worker has snoozed (temporarily paused) the whole queue, the time at which the snooze ends.
+    snoozed_until: int | None = None
     snooze_reason: str | None = None
     batch_size: int | None = None
     batch_due_at: int | None = None  # set while the ready tasks wait for their batch to fill
     plans: int | None = None  # the number of groups with limits of their own; None instead of 0
-    claimable: int = 0  # the ready tasks that nothing holds back; see ``handlers/demand``
+    # How many ready tasks could be claimed now, given the queue's pauses and limits; see ``handlers/demand``.
+    claimable: int = 0
     claimable_since: int | None = None
     demand: int = 0
     timeout_ms: int = 0  # the timeout of the function's jobs; 0 if it declares none
     # When the queue or one of its groups was last resumed. Only the query ``StuckQueues`` sets it.
     resumed_at: int = 0
-    is_external: bool = False  # only a stub has declared the function, so it may need no worker
+    # True if the queue's function was declared only by a stub (a declaration without code), so it may have no worker.
+    is_external: bool = False
 
 
 class Pause(NamedTuple):
@@ -480,7 +491,8 @@ class Failure(NamedTuple):
     first: int = 0
     last: int = 0
     examples: tuple[str, ...] = ()
-    example: str = ""  # the newest task's error, with its numbers and ids not masked
+    # The newest task's original error text. In ``error``, numbers and ids are masked.
+    example: str = ""
     sample: tuple[str, ...] = ()
 
 

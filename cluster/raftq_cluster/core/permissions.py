@@ -35,7 +35,8 @@ Grants: TypeAlias = Sequence[Grant]
 
 def allows(grants: Grants, permission: int, queue: str) -> bool:
     """Return whether any grant gives the permission on a queue."""
-    # A plain loop, because this runs for every operation with a token (scripts/bench.d/text_client.py, RAFTQ_TOKEN).
+    # A plain loop is faster than ``any``, and this runs for every operation that has an access token. To measure it,
+    # run scripts/bench.d/text_client.py with RAFTQ_TOKEN set.
     for pattern, permissions in grants:
         if permissions & permission and matches(pattern, queue):
             return True
@@ -56,7 +57,7 @@ def covers(grants: Grants, permission: int, pattern: str) -> bool:
 
 def includes(outer: str, inner: str) -> bool:
     """Return whether the pattern ``outer`` matches all that the pattern ``inner`` matches."""
-    # If ``inner`` is "/a/b*", then "/a/b" matches it and begins every other name that does. So testing it is enough.
+    # Every name that ``inner`` matches starts with ``inner`` without its "*", so it is enough to test that one string.
     if outer.endswith("*"):
         return inner.removesuffix("*").startswith(outer[:-1])
     return outer == inner

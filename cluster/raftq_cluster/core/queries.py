@@ -9,8 +9,8 @@ from raftq_cluster.core.permissions import Grants
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
-    Result: ``list[QueueStats]``. Only queues with tasks are listed, and internal ones only by name. Rows are built in
-    batches of 1,000 (``reads.MAX_ROWS``), and later batches may show a newer state.
+    Result: ``list[QueueStats]``. Only queues with tasks are listed, and an internal queue only if it is in ``names``.
+    Rows are built in batches of 1,000 (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
     prefixes: tuple[str, ...]
@@ -19,9 +19,10 @@ class Queues(NamedTuple):
 
 
 class LargestQueues(NamedTuple):
-    """The largest of the queues that match as in :class:`Queues`, by number of tasks, and the totals of all that match.
+    """The ``limit`` matching queues with the most tasks, and the totals of all matching queues.
 
-    Result: ``tuple[QueueTotals, list[QueueStats]]``. The queues may be read at different moments.
+    Queues match as in :class:`Queues`. Result: ``tuple[QueueTotals, list[QueueStats]]``. The queues may be read at
+    different moments.
     """
 
     prefixes: tuple[str, ...]
@@ -60,9 +61,9 @@ class Tasks(NamedTuple):
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
     lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result has the tasks that use this
-    key of ``queue`` (``TaskKeys.uses``), in whichever queue they are now. With ``schedule``, it is the runs in
-    ``queue`` of its schedule with that key, oldest first; without ``queue``, those of all schedules. Result:
-    ``list[TaskRow]``.
+    key of ``queue`` (``TaskKeys.uses``), in whichever queue they are now. ``schedule`` is the key of a schedule of
+    ``queue``, and selects the tasks that this schedule has created there, oldest first. If ``queue`` is "", it selects
+    the tasks of all schedules. Result: ``list[TaskRow]``.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """
@@ -84,9 +85,9 @@ MAX_PAGE_BYTES: Final = 2**20
 class Logs(NamedTuple):
     """The records of a task's journal, inbox and stream from the given positions on, and its status.
 
-    None asks for no records of that log. A position outside the log stands for its start or end. Each page has at most
-    ``max_bytes``, or else one chunk: less than 4 KiB and one further record.
-    Result: ``LogsRead``, or None if there is no such task.
+    If a position is None, no records of that log are returned. A position outside the log is clamped to its start or
+    end. Each page has at most ``max_bytes``, unless its first chunk alone is larger. A chunk has less than 4 KiB plus
+    one record. Result: ``LogsRead``, or None if there is no such task.
     """
 
     id: str
@@ -97,7 +98,7 @@ class Logs(NamedTuple):
 
 
 class Statuses(NamedTuple):
-    """The statuses of the given tasks in ``queue`` that have one or are being cancelled.
+    """The statuses of the tasks ``ids`` in ``queue``. Omits a task without a status, unless it is being cancelled.
 
     Result: ``list[StatusRow]``.
     """
@@ -111,12 +112,12 @@ class WorkflowFunctions(NamedTuple):
 
 
 class Workflows(NamedTuple):
-    """The newest workflows of some functions that sort before the cursor ``before``, which is ``(created, id)``.
+    """One page of the workflows of ``functions``: those whose ``(created, id)`` is less than the cursor ``before``.
 
     An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, a workflow matches only if it is not
     ready, may be waiting for a signal, and has these bytes in its status. Result: ``list[tuple[TaskRow, StatusRow]]``,
-    up to ``limit`` tasks with their statuses, the newest first. The list also ends with the task at which values and
-    statuses reach ``max_bytes``. ``max_value_bytes`` is as in ``Tasks``, and larger values do not count.
+    up to ``limit`` tasks with their statuses, the newest first. The list ends early once its values and statuses total
+    ``max_bytes``. Values above ``max_value_bytes`` may stay on disk, and do not count toward that total.
     """
 
     functions: tuple[str, ...]
@@ -200,11 +201,14 @@ class Failures(NamedTuple):
     limit: int
     grants: Grants | None = None  # the caller's permissions; None if it may read everything
     retried: bool = False
-    group: str = ""  # count only the tasks of this group, which takes a scan
+    # If set, only the tasks of this group are counted. That is slower, because it scans the failed tasks.
+    group: str = ""
 
 
 class OneFailure(NamedTuple):
-    """One error of a queue: the one that equals ``error``, or else the most frequent one that contains it.
+    """The details of one error in a queue.
+
+    An exact match of ``error`` is preferred. Without one, the most frequent error that contains the text is chosen.
 
     ``queue`` is the queue in which the tasks failed or in which they are now. Result: ``Failure | None``, with more
     examples than :class:`Failures` gives, and with a sample.
@@ -212,16 +216,21 @@ class OneFailure(NamedTuple):
 
     queue: str
     error: str
-    grants: Grants | None = None  # as in ``Failures``
-    retried: bool = False  # as in ``Failures``
-    group: str = ""  # as in ``Failures``
+    # The caller's permissions; None if it may read everything.
+    grants: Grants | None = None
+    # If True, look at the tasks that will be retried instead of the dead-lettered tasks.
+    retried: bool = False
+    # If set, only the tasks of this group are counted.
+    group: str = ""
 
 
 class Collectable(NamedTuple):
-    """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``raftq.wire.names``.
+    """Find up to ``limit`` tasks and docs that are due for garbage collection.
 
-    ``query_number`` counts the caller's queries. If there are very many names, it selects the slice to examine.
-    Result: :class:`Collectables`.
+    They are due once the ``gc=`` time in the name of their queue or namespace has passed; see ``raftq.wire.names``.
+
+    ``query_number`` counts the caller's queries. If there are very many names, each query examines only a slice of
+    them, and this number selects the slice. Result: :class:`Collectables`.
     """
 
     limit: int

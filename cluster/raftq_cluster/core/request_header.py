@@ -12,7 +12,10 @@ RESERVE_DIVISOR: Final = 16
 
 
 class StoreLimit(NamedTuple):
-    """A limit on memory or disk space, translated into the *logical size* of the store; see ``handlers/ceilings``.
+    """A limit on memory or disk space; see ``handlers/ceilings``.
+
+    Real usage differs between nodes. So the limit is expressed in the store's *logical size*, which all nodes calculate
+    alike from the stored data.
 
     Attributes:
         name: the setting that a refusal names.
@@ -44,7 +47,7 @@ class PrefixCap(NamedTuple):
 
 
 class Ceilings(NamedTuple):
-    """The storage limits that an operation could reach. The node that submits it chooses them.
+    """The storage limits to check for one operation. The submitting node includes those that it could reach.
 
     Attributes:
         max_key_bytes: the memory for idempotency keys; None if the access token has no quota of it.

@@ -20,7 +20,8 @@ class Part(NamedTuple):
     """A queue, namespace or task that an operation names."""
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
-    id: str = ""  # of the task
+    # The task's id; "" if the part is only a queue or namespace.
+    id: str = ""
     is_insert: bool = False
 
     @property
@@ -30,10 +31,10 @@ class Part(NamedTuple):
 
 
 def parts_of(operation: Any) -> list[Part]:
-    """Return the parts of a claim, a modification or the like. The router chooses the shard by the first one.
+    """Return the queues, namespaces and tasks that an operation names. The router picks the shard by the first one.
 
-    Other kinds give [], because the router has special rules for them: it divides a renewal by the ids of its
-    tasks, for example.
+    The result is [] for the kinds of operations that the router handles specially. For example, the router splits a
+    renewal by the ids of its tasks.
     """
     match operation[KIND]:
         case op.MODIFY:
@@ -55,9 +56,10 @@ def parts_of(operation: Any) -> list[Part]:
 
 
 def _modification_parts(modify: op.Modify) -> list[Part]:
-    """Return the parts of a modification.
+    """Return the queues, namespaces and tasks that a modification names.
 
-    Existing tasks come first and select the shard. So if the parts span two shards, the error names the insert.
+    Existing tasks come first, because the first part selects the shard. So if an insert belongs to another shard, the
+    error blames the insert and not the existing task.
     """
     changes: Any = modify.changes
     more = op.more_of(modify)
@@ -68,7 +70,8 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     for id_, queue, *_ in more.posts:
         parts += [part for part in (Part("", id_), Part(queue)) if part.id or part.name]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
-    docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
+    # All parts of the modification that concern docs. Each begins with its namespace.
+    docs: Any = chain(*op.docs_of(modify))
     parts += [Part(namespace) for namespace, *_ in docs]
     parts += [
         Part(insert.queue, insert.id, is_insert=True)

@@ -21,7 +21,7 @@ NEWEST: Final = 1
 
 
 class Feature(NamedTuple):
-    """Something that a log format after the first adds.
+    """A feature that is available only from a certain log format on.
 
     Attributes:
         log_format: the first log format that supports the feature.

@@ -9,7 +9,8 @@ from typing import Final, NamedTuple, TypeAlias
 _BITS: Final = 32
 _MASK: Final = 2**_BITS - 1
 START_BYTES: Final = 100
-# Only values of at least this size keep their first ``START_BYTES`` in memory, which then costs under 1 %.
+# A value on disk keeps its first ``START_BYTES`` in memory only if it is at least this large. So those bytes are always
+# under 1 % of the value.
 _MIN_BYTES_FOR_START: Final = 16 * 2**10
 
 
@@ -35,8 +36,9 @@ class Stored:
     __slots__ = ("packed", "start")
 
     def __init__(self, packed: int, start: bytes = b"") -> None:
-        self.start = start  # see ``start_of``; only listings use it
-        # A ``ValueLocation`` as one integer, which needs a third of the memory.
+        # The first bytes of a large value, which listings show without reading the disk; see ``start_of``.
+        self.start = start
+        # The fields of a ``ValueLocation`` packed into one integer, which needs a third of the tuple's memory.
         self.packed = packed
 
     @classmethod

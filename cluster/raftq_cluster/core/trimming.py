@@ -16,7 +16,7 @@ _REQUIRED: Final = object()  # the placeholder for a field without a default; eq
 
 
 def defaults_of(named_tuple: Any) -> tuple[Any, ...]:
-    """Return the argument ``defaults`` of :func:`trimmed` for a class of named tuples."""
+    """Return the default of each field of a named tuple class, in the form that :func:`trimmed` takes."""
     return tuple([named_tuple._field_defaults.get(name, _REQUIRED) for name in named_tuple._fields])
 
 

@@ -1,8 +1,8 @@
 """Limits for claims on many queues.
 
-A worker names all its functions in each claim, and so do the other workers of its pool. So whatever depends only on
-those names is cached for a *wide* claim (``scripts/bench functions``). Narrow claims bypass these caches, because they
-are cheap, and thousands of different ones would displace the others.
+A claim is *wide* if it names more than ``MAX_NARROW_QUEUES`` queues. All workers of a pool send the same list of queues
+in every claim. So for wide claims, results that depend only on that list are cached (``scripts/bench functions``).
+Narrow claims bypass these caches, because they are cheap, and thousands of different ones would evict the wide claims.
 """
 
 from typing import Final

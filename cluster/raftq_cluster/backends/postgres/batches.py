@@ -43,16 +43,21 @@ class Batch:
         self.seed = seed
         self.proposals = proposals
         self.has_failed = False  # the failure has been reported to its callers
-        self.must_be_logged = False  # set if the database needs an append, whatever the batch does
-        self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
-        self.values: dict[int, bytes] = {}  # the rows that a ``VALUES`` entry adds, by id
-        # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
-        # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and
-        # moves it to the index of a reloaded snapshot that cannot contain the batch.
+        # True if the batch must be appended even if its operations change nothing.
+        self.must_be_logged = False
+        # The timestamp is 0, because the database assigns the entry's time.
+        self.entry = encode_entry(0, seed, segments)
+        # The values to insert into the table ``value``, by row id. Only a ``VALUES`` entry has any.
+        self.values: dict[int, bytes] = {}
+        # None while the batch is certainly not in the log. Otherwise the batch may be in the log, somewhere after this
+        # log index. ``backend.py`` sets the index when it first sends the batch.
         self.sent_after: int | None = None
 
     def is_import(self) -> bool:
-        """Return whether the batch has a step of an import. Each step is a proposal of its own."""
+        """Return whether the batch contains an import operation.
+
+        An import submits each operation alone, so it is enough to check the first operation of each proposal.
+        """
         firsts: list[Any] = [proposal.operations[0] for proposal in self.proposals]
         return any(
             (first.operation if first[0] == UPLOADED else first)[0] == IMPORT for first in firsts

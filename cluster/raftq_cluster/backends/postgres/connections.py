@@ -14,14 +14,15 @@ from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
 
-# Timeout of a statement. A slower one has lost its connection, or its commit waits for a standby that is down.
+# The node's timeout for one SQL statement. If it is reached, the connection is probably lost, or the commit is waiting
+# for a standby that is down.
 STATEMENT_S: Final = 7.0
 # The server's statement timeout, as a fraction of the node's. A blocked server process does not notice a closed socket,
 # so without this timeout each retry would leave a process behind. It never cancels a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
-# How long to wait for the remaining addresses once one has passed the checks. They may have a newer epoch.
+# After finding a usable server, wait this long for the other addresses, because one of them may have a newer log.
 WAIT_S: Final = 5.0
-# Retry interval for an address that has failed, while another has not answered yet.
+# While some address has not answered yet, the addresses that have failed are retried at this interval.
 RETRY_S: Final = 0.5
 SCHEMA: Final = "raftq"
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
@@ -82,7 +83,8 @@ class Database(NamedTuple):
 
     dsn: str
     schema: str = SCHEMA
-    listens: bool = True  # False: no LISTEN or other session state, as behind PgBouncer
+    # False if the node must not use LISTEN or other session state, for example behind PgBouncer.
+    listens: bool = True
     # A statement that takes longer raises TimeoutError. None means no timeout.
     statement_s: float | None = STATEMENT_S
     application_name: str = "raftqd"  # used unless the user sets an application name
@@ -100,13 +102,15 @@ class UnfinishedRestoreError(StartError):
 class Rank(NamedTuple):
     """Orders servers by how new their log is. A greater rank means a newer log."""
 
-    epoch: int = 0  # the epoch of the last entry; 0 if the log is empty
-    # True if another server wrote the last entry. This server will then begin a higher epoch.
+    # The epoch of the last log entry; 0 if the log is empty. The epoch increases with each change of the primary.
+    epoch: int = 0
+    # True if another server wrote the last entry. This server has then taken over, so it outranks the old primary with
+    # the same epoch.
     is_promoted: bool = False
 
 
 class Host(NamedTuple):
-    """An address that has passed all checks, with an open connection."""
+    """A database server that is writable and that the caller's check has accepted, with an open connection to it."""
 
     address: Address
     rank: Rank
@@ -174,7 +178,8 @@ class _Attempt:
     def __init__(self, address: Address) -> None:
         self.address = address
         self.rank: Rank | None = None  # set if the server is writable
-        self.connection: Connection | None = None  # set if the server has passed the checks
+        # The open connection; set only if the server is writable and ``check`` has accepted it.
+        self.connection: Connection | None = None
         self.error: Exception | None = None
 
     async def run(self, database: Database, check: _Check) -> None:
@@ -236,13 +241,17 @@ async def _try_all(
 
 
 def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError:
-    """Return the error of a search. ``best`` is the writable host with the newest log, which has failed a check."""
+    """Return the error that explains why no host can be used.
+
+    ``best`` is the writable host with the newest log, which the caller's check has rejected. It is None if no writable
+    host was found.
+    """
     errors = {attempt: error_message(attempt.error) for attempt in attempts if attempt.error}
     if set(errors.values()) == {_READ_ONLY}:
         return StartError(_NO_PRIMARY)
     text = "; ".join(
         f"{attempt.address.get('host')}:{attempt.address.get('port', 5432)}: {error}"
-        # Such a message already names the host.
+        # Prefix the error with its host, except for "connection failed" messages, which already name the host.
         if len(attempts) > 1 and not error.startswith("connection failed: ")
         else error.removeprefix("connection failed: ")
         for attempt, error in errors.items()
@@ -260,7 +269,8 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         given = conninfo_to_dict(dsn)
     except psycopg.ProgrammingError:  # hide libpq's message, which can quote the password
         raise StartError(_INVALID_DSN) from None
-    # A stray "/", "@" or ";" turns part of a password into the port, the host or the name, which errors would quote.
+    # An unescaped "/", "@" or ";" can make part of the password parse as the port, host or database name. Connection
+    # errors would then reveal that part, so reject such strings here.
     has_bad_port = re.search(r"[^\d, ]", str(given.get("port", "")))
     has_bad_host = re.search("[^,]@|;", str(given.get("host")))
     has_bad_name = re.match(r"\w+://[^/?]*/[^?]*@", dsn)
@@ -273,7 +283,8 @@ def _options(database: Database) -> dict[str, Any]:
     """Return libpq's options from the connection string, the service file, the environment and our defaults. Blocks."""
     given = parse_dsn(database.dsn)
     inherited = psycopg.pq.Conninfo.get_defaults()
-    if "service" in given:  # libpq reads the service file only when it begins to connect
+    # libpq reads the service file only when it begins to connect, so start a connection just to get its options.
+    if "service" in given:
         begun = psycopg.pq.PGconn.connect_start(database.dsn.encode())
         inherited = begun.info
         begun.finish()

@@ -88,7 +88,10 @@ class Connection:
 
     @asynccontextmanager
     async def transaction(self, mode: str = "", idle_s: int = 60) -> AsyncIterator[None]:
-        """Run a transaction. ``mode`` follows ``BEGIN``. The server ends it if this process pauses for ``idle_s``."""
+        """Run a transaction. ``mode`` is the SQL after ``BEGIN``, such as an isolation level.
+
+        The server aborts the transaction if it is idle for ``idle_s`` seconds.
+        """
         idle = f"SET LOCAL idle_in_transaction_session_timeout = '{idle_s}s'"
         await self.execute(f"BEGIN {mode}; {idle}; {self._set_timeouts}")
         try:

@@ -4,11 +4,12 @@ from collections import deque
 from typing import Final, NamedTuple
 from uuid import UUID
 
-ENTRIES_KEPT: Final = 10_000  # more entries than are logged between two heartbeats
+# How many of its recent hashes a node keeps for comparisons. This exceeds the entries logged between two heartbeats.
+ENTRIES_KEPT: Final = 10_000
 
 
 class Applied(NamedTuple):
-    """A log entry, and a node's applied hash after it."""
+    """A log entry, and a node's running hash of the effects of all entries up to that one."""
 
     log_index: int
     id: UUID
@@ -16,17 +17,23 @@ class Applied(NamedTuple):
 
 
 class HashCheck:
-    """The comparisons since this node loaded the snapshot ``start``. Other nodes are identified by their sessions."""
+    """Compares this node's state hashes with those that other nodes report, to detect replicas that have diverged.
+
+    ``start`` is the last entry of the snapshot that this node has loaded. Other nodes are identified by session id.
+    """
 
     def __init__(self, start: Applied) -> None:
-        self.own = deque([start], ENTRIES_KEPT)  # the caller appends each entry
-        self.verified: dict[UUID, int | None] = {}  # the last compared index; None for a mismatch
+        # This node's hashes after its recent log entries. The backend appends one for each entry that it applies.
+        self.own = deque([start], ENTRIES_KEPT)
+        # For each other node, the last log index at which the hashes were compared, or None if they differed.
+        self.verified: dict[UUID, int | None] = {}
         self.count = 0
         self._previous: dict[UUID, Applied] = {}
 
     def compare(self, reports: dict[UUID, Applied]) -> None:
         """Update ``verified`` from the reports of all running nodes."""
-        # Compare each node's previous report too, because its latest report may always be ahead of this node.
+        # A report can be compared only after this node has applied the same entry. The latest report of a busy node may
+        # always be too new for that, so compare its previous report too.
         for session, theirs in (*self._previous.items(), *reports.items()):
             offset = theirs.log_index - self.own[0].log_index
             if 0 <= offset < len(self.own) and self.own[offset].id == theirs.id:

@@ -20,7 +20,8 @@ from raftq_cluster.config import StartError
 
 T = TypeVar("T")
 _SqlGenerator: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
-_IDLE_S: Final = 5  # after this, the server frees the lock of a node that hangs in a transaction
+# The server aborts a transaction that is idle for this long, so that a hung node cannot keep the history locked.
+_IDLE_S: Final = 5
 
 
 class PostgresHistory:
@@ -57,7 +58,7 @@ class PostgresHistory:
         self._writer.close()
 
     async def _run(self, session: Session, isolation: str, generator: _SqlGenerator[T]) -> T:
-        """Run an SQL generator in one transaction."""
+        """Run the statements that ``generator`` yields in one transaction, and send it the rows of each."""
         rows: Any = None
         try:
             async with (
@@ -77,7 +78,7 @@ class PostgresHistory:
 
 
 def _locked(generator: _SqlGenerator[T], position: Position | None) -> _SqlGenerator[tuple[T, int]]:
-    """Run an SQL generator under the lock. Return its result, and the size of all rows afterwards."""
+    """Wrap ``generator`` so that it runs under the history's write lock. Return its result and the history's size."""
     # Do not wait for standbys, so that one that is down cannot block the history. Rows that a failover loses show up as
     # a gap in the history.
     yield "SET LOCAL synchronous_commit = local", ()

@@ -26,29 +26,34 @@ from raftq_cluster.backends.api import InboxTask, InsertValidator, Load
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core import operations as op
 
-MAX_TASKS: Final = 1_000  # in one batch: about 30 ms of work for the node
+# The most tasks in one batch. The node needs about 30 ms to process that many.
+MAX_TASKS: Final = 1_000
 MAX_BYTES: Final = 4 * 2**20  # a batch ends with the task that reaches this size
-MAX_SCAN_MS: Final = 100  # a batch also ends after this time, even if it is empty
-# The interval between passes while nothing is inserted. After a pass, the checks for new tasks can skip the rows of
-# transactions that are still open.
+# The database stops scanning for a batch after this time, even if it has found no task.
+MAX_SCAN_MS: Final = 100
+# How often the node reads the inbox even if nothing is inserted. Each such pass keeps the checks for new tasks cheap,
+# because they can then skip the rows of transactions that are still open.
 PASS_S: Final = 1.0
-SWEEP_S: Final = 5.0  # the interval of sweeps
-# Reads that yield no task delay the next sweep by ten times their duration.
+# The interval between sweeps, which are scans of the whole inbox table.
+SWEEP_S: Final = 5.0
+# If a sweep's read finds no task, the next sweep is delayed by this multiple of its duration, to limit wasted work.
 _SWEEP_COST_FACTOR: Final = 10
 _HIGHEST_KEY: Final = b"\xff" * 16
-_LENGTH: Final = Struct(">I")  # precedes each segment in an entry of tasks
+# The length prefix of each encoded task in a log entry of inbox tasks.
+_LENGTH: Final = Struct(">I")
 
 _log = structlog.get_logger(__name__)
 
 
 class Cursor(NamedTuple):
-    """A position in a pass. The first three fields are the first arguments of the SQL function ``peek``."""
+    """A position in a pass (one scan of the inbox). The first three fields are passed to the SQL function ``peek``."""
 
-    # The ``pg_snapshot`` of the previous pass. None in a sweep, and after the first batch.
+    # The ``pg_snapshot`` of the previous pass; the rows visible in it are skipped. None if this pass scans the whole
+    # table, or has already read its first batch.
     seen: str | None = None
     after_key: bytes = b""
-    # Rows that were inserted after the pass began wait for the next one. Otherwise they could overtake a row that was
-    # committed behind the cursor.
+    # The key at which this pass ends. Rows inserted after the pass began wait for the next pass. Otherwise they could
+    # overtake an earlier row that was committed after the cursor had passed its key.
     last_key: bytes = _HIGHEST_KEY
     began: str | None = None  # the ``pg_snapshot`` of the first batch
 
@@ -75,16 +80,16 @@ class Inbox:
 
     @property
     def seen(self) -> str | None:
-        """The snapshot whose rows have all been logged, as the argument ``inbox_seen``; None during a pass."""
+        """A ``pg_snapshot`` whose visible inbox rows have all been logged; None while the inbox is being scanned."""
         return self._cursor.seen
 
     def restart(self) -> None:
-        """Begin a sweep. Call this when the database server may have changed."""
+        """Start again with a scan of the whole inbox table. Call this when the database server may have changed."""
         self._cursor = Cursor()
         self.may_have_tasks = True
 
     def request_sweep(self) -> None:
-        """Make the next pass a sweep."""
+        """Make the next pass scan the whole inbox table, and not only the recently committed rows."""
         self._next_sweep_s = 0.0
 
     def is_due(self) -> bool:
@@ -94,7 +99,8 @@ class Inbox:
     async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> InboxBatch | None:
         """Return the next batch, or None if there are no tasks. Until ``advance`` is called, the same rows are read.
 
-        ``peek`` calls the SQL function. ``load`` must leave room for more tasks.
+        ``peek`` calls the SQL function of that name. ``load`` says how full the store is; do not call this method while
+        the store is full.
         """
         began_s = time.monotonic()
         cursor = self._cursor
@@ -102,7 +108,8 @@ class Inbox:
             cursor = self._cursor = Cursor()
         max_bytes = min(MAX_BYTES, self._validator.free_bytes(load))
         rows = await peek(*cursor[:3], MAX_TASKS, max_bytes, MAX_SCAN_MS)
-        if cursor == Cursor():  # a sweep begins
+        # A scan of the whole table begins, so give the prefixes that were over their quota another try.
+        if cursor == Cursor():
             self.held_prefixes.clear()
             self._next_sweep_s = began_s + SWEEP_S
         snapshot, last_key, after_key = rows[0][:3]
@@ -141,7 +148,8 @@ def prepare(
 ) -> InboxBatch:
     """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``.
 
-    The tasks of the prefixes in ``held`` are left out. A prefix is added to it when a task exceeds its quota.
+    ``held`` has the queue name prefixes that are over their storage quota, whose tasks are left out. If a task would
+    exceed the quota of its prefix, this function adds that prefix to ``held``.
     """
     batch = InboxBatch([], [], [], next_cursor)
     results = {key: validator.validate(InboxTask(*fields), log_format) for key, *fields in rows}

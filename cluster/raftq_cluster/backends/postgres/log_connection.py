@@ -36,7 +36,7 @@ MAX_BYTES: Final = 4 * 2**20
 # The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
 _FORMAT_TOO_NEW: Final = "RQ004"
-# The server process that holds the lock of the log, if its transaction is older than the timeout of a statement.
+# Finds a stuck server process: one that holds the log's lock in a transaction that began over $1 milliseconds ago.
 _STUCK_PROCESS: Final = """
 SELECT a.pid, coalesce(a.wait_event, a.state) FROM {schema}.lock k JOIN pg_stat_activity a ON a.backend_xid = k.xmax
 WHERE k.name = 'log' AND a.xact_start < clock_timestamp() - $1 * interval '1 ms'
@@ -75,7 +75,8 @@ class Row(NamedTuple):
     epoch: int  # increases whenever another server continues the log
     kind: int
     format: int
-    entry: bytes  # may be empty for the entry that this node has just appended
+    # The encoded entry. It may be empty if this node has just appended the entry, and so already has the bytes.
+    entry: bytes
 
 
 async def has_inbox_rows_after(primary: Primary, drain: Callable[[], Awaitable[None]]) -> bool:
@@ -136,7 +137,8 @@ class LogConnection:
         self._reads_format = reads_format
         self._test_clock = test_clock
         self._connection: Connection | None = None
-        self._needs_marker = True  # there may have been an outage since the last append
+        # True if there may have been an outage since the last append, so the next append must log ``OUTAGE`` first.
+        self._needs_marker = True
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
         self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
@@ -193,7 +195,7 @@ class LogConnection:
         inbox_seen: str | None,
         deadline_ms: int | None = None,
     ) -> list[Row]:
-        """Append the inbox's next tasks and a batch, unless the log has the batch. Return the entries after ``after``.
+        """Append ``inbox_batch`` and ``batch``, unless ``batch`` is already logged. Return entries after ``after``.
 
         If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
         nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
@@ -225,8 +227,9 @@ class LogConnection:
         return rows
 
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
-        # Once this session has appended its ``OUTAGE`` marker, the server is known to be the one that continues the
-        # log. That does not hold behind a pooler, which can switch sessions.
+        # Tell the database whether it can skip the check for a change of server. It can once this connection has
+        # appended its first entry, the ``OUTAGE`` marker. Behind a pooler it never can, because the server may change
+        # at any time.
         is_same_server = self.database.listens and not self._needs_marker
         found = await self._fetch(sql, *after, self._primary.epoch, is_same_server, *values)
         rows = [Row._make(row) for row in found]

@@ -29,15 +29,20 @@ _log = structlog.get_logger(__name__)
 
 def prepare_machine(machine: Machine, row: Row) -> None:
     """Apply a row's log format, outage marker or moved values. Call this right before applying its operations."""
-    machine.rules = row.format  # each log format has the rules with the same number
+    # The number of the log format is also the version of the state machine's rules.
+    machine.rules = row.format
     if row.kind in {OUTAGE, NEW_EPOCH}:
-        machine.grace.interrupt()  # clients may have been unable to renew their leases
+        # Extend the leases, because clients may have been unable to renew them.
+        machine.grace.interrupt()
     if row.kind == VALUES:
         replace_by_references(machine, row.entry)
 
 
 def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
-    """Return an entry's seed, and its operations by proposal. Only ``OPERATIONS`` has a seed; others use the index."""
+    """Return an entry's random seed, and its operations as one list per ``submit`` call.
+
+    Only entries of the kind ``OPERATIONS`` store a seed. The other kinds use their log index as the seed.
+    """
     if row.kind == OPERATIONS:
         _, seed, segments = FORMATS[row.format].split_entry(row.entry)
         return seed, [decode_segment(segment) for segment in segments]

@@ -26,7 +26,8 @@ from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Queues, Time
 
 INTERVAL_S: Final = 1.0
-QUEUES_PER_S: Final = 20_000  # with more queues the interval grows, which limits the CPU time
+# The most queues that are compared per second. With more queues, updates become less frequent, to limit CPU time.
+QUEUES_PER_S: Final = 20_000
 ROWS_PER_STATEMENT: Final = 2_000
 _COLUMNS: Final = (
     "name", "tasks", "ready", "claimed", "delayed", "blocked", "retrying", "suspended", "paused", "oldest_ready_at",
@@ -52,7 +53,8 @@ class Maintenance:
         self._session = Session(primary.connect)
         self._schema = primary.database.schema
         self._read = read
-        self._rows: dict[str, tuple[Any, ...]] = {}  # the table at ``_version``, by queue
+        # This node's copy of the table ``queue_stats``, by queue name. ``_version`` is the version that it reflects.
+        self._rows: dict[str, tuple[Any, ...]] = {}
         self._version: UUID | None = None
         # The log index at which the queues were last compared with the table, and the table's version afterwards.
         self._compared: tuple[int, UUID | None] = (0, None)

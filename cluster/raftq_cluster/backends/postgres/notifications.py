@@ -37,7 +37,8 @@ HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polli
 POLL_S: Final = 0.05  # polling interval without notifications
 RUNNING_S: Final = 5  # a node counts as running for this long after its last heartbeat
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
-# Notifications and heartbeats may be lost, so their commits need not wait for a disk or a standby.
+# An SQL expression that lets a commit skip the wait for the disk and standbys. It is used for notifications and
+# heartbeats, because losing one is harmless.
 _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
 _NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
 # Longer payloads are not parsed: any database role can send a notification, and ``int`` raises on a very long string.
@@ -60,7 +61,7 @@ SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, 
 FROM {schema}.member m
 WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
 """
-# Publishes the limits if they have changed, and returns whether there are rejected tasks.
+# Writes the limits for SQL inserts to the table ``store`` if they have changed. Returns whether ``rejected`` has rows.
 _UPDATE_LIMITS: Final = """
 WITH published AS (
     UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2, full_prefixes = $3
@@ -154,7 +155,8 @@ class Peers:
         self._started_s = time.monotonic()
         self._channel = f"{database.schema}_log"
         self._connection = Session(self._connect)
-        self._is_reachable = False  # stays True if a cancellation has closed the connection
+        # True from a successful connect until a statement fails. Cancelling a statement does not reset it.
+        self._is_reachable = False
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
         self._heartbeats = LastingFailure("heartbeats fail")
@@ -164,7 +166,8 @@ class Peers:
         self._mismatch = LastingFailure("this replica differs from those of other nodes")
         self._has_rejected = False  # the table ``rejected`` has rows
         self.others: Sequence[Peer] = ()  # as of the last heartbeat
-        self.hashes = HashCheck(Applied(*START, ""))  # the backend keeps it up to date
+        # Compares this node's state hashes with those of the other nodes. The backend adds a hash for each entry.
+        self.hashes = HashCheck(Applied(*START, ""))
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
         self.workers: WorkersOf = list

@@ -15,12 +15,14 @@ from raftq_cluster.backends.postgres.connections import FAILURES, Address, Datab
 from raftq_cluster.backends.postgres.driver import Connection, ServerError
 from raftq_cluster.config import StartError
 
-# How long to wait for the other hosts once one has passed the checks. A node that has seen no epoch yet waits longer.
+# After finding a usable host, a node that reconnects waits this long for the other hosts, which may have a newer log. A
+# node that has not seen the log yet uses the longer ``connections.WAIT_S``.
 RECONNECT_WAIT_S: Final = 0.5
 WATCH_S: Final = 3.0  # how often a node checks whether another host has become the primary
 # The interval at which a starting node asks whether a restore has finished.
 RESTORE_RETRY_S: Final = 1.0
-_UNFINISHED_RESTORE: Final = "RQ006"  # SQLSTATE
+# The SQLSTATE that the SQL functions raise while the schema is being restored from a dump.
+_UNFINISHED_RESTORE: Final = "RQ006"
 _CHECK: Final = """
 SELECT {schema}.check_server(l.server, l.epoch, $1), (SELECT cluster_id FROM {schema}.store),
     current_setting('transaction_isolation')
@@ -33,19 +35,22 @@ class Primary:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self.epoch = 0  # the highest epoch that this node has seen
+        # The highest epoch that this node has seen. The log's epoch increases with each change of the primary.
+        self.epoch = 0
         self.cluster_id = ""  # set by the first ``find``
-        self.durability = ""  # for ``Status``
+        # Describes the server's ``synchronous_commit`` setting, for ``Status.durability``.
+        self.durability = ""
         self._address: Address | None = None
         self._searcher: Connection | None = None  # the result of the last ``find``
         self._followers: WeakSet[Connection] = WeakSet()
-        self._attempts: set[asyncio.Timeout] = set()  # each can abort one call of ``connect``
+        # The timeouts of the running calls of ``connect``. ``find`` expires them to abort those calls.
+        self._attempts: set[asyncio.Timeout] = set()
 
     async def find(self) -> Connection:
-        """Choose the host, and return a connection to it. It is closed if ``watch`` finds a better host.
+        """Choose the primary, and return a connection to it. ``watch`` closes that connection after a failover.
 
-        Raises:
-            StartError: no host has passed. ``UnfinishedRestoreError`` says that waiting will help.
+        Raises ``StartError`` if no host is reachable, writable and accepted by ``_check``. The subclass
+        ``UnfinishedRestoreError`` means that the schema is being restored, so a later call can succeed.
         """
         wait_s = RECONNECT_WAIT_S if self.epoch else connections.WAIT_S
         host = await connections.newest_host(self.database, self._check, wait_s)
@@ -67,9 +72,10 @@ class Primary:
         return host.connection
 
     async def connect(self) -> Connection:
-        """Open a further connection to the found host, and check it, because the server behind an address can change.
+        """Open another connection to the host that ``find`` has chosen.
 
-        If no host was found yet, this is :meth:`find`.
+        The host is checked again, because the server behind an address can change. If no host was chosen yet, this
+        method calls :meth:`find`.
 
         Raises:
             FAILURES, StartError: try again.
@@ -101,7 +107,8 @@ class Primary:
         """Disconnect from the current primary if another host has taken over. Runs until cancelled."""
         while True:
             await asyncio.sleep(WATCH_S)
-            with suppress(*FAILURES, StartError):  # the usual case: the others are standbys
+            # The search usually fails, because all other hosts are standbys. Then there is nothing to do.
+            with suppress(*FAILURES, StartError):
                 other = await connections.newest_host(
                     self.database, self._check, RECONNECT_WAIT_S, skipped=self._address
                 )

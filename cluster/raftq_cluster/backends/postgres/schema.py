@@ -77,7 +77,8 @@ async def version_of(connection: Connection, schema: str) -> int:
     Raises:
         StartError: the schema is being restored.
     """
-    # Query ``pg_tables``, because ``to_regclass`` can return a cached "not found" from before the wait for the lock.
+    # Query ``pg_tables`` instead of calling ``to_regclass``. Another process may have created the table while
+    # ``migrate`` waited for its lock, and ``to_regclass`` could still return a cached "not found".
     has_versions = await connection.fetchval(
         "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')",
         schema,

@@ -33,11 +33,12 @@ RECORDS: Final = 500  # records in one row of a snapshot: a few milliseconds of 
 # Size limit of one snapshot row, unless a single record is larger.
 MAX_PART_BYTES: Final = 4 * 2**20
 _PARTS_PER_STATEMENT: Final = 8
-# A snapshot is due when replaying the log would take longer than this, and also three times as long as writing the last
-# snapshot took.
+# A snapshot is due when replaying the log would take longer than both this time and three times the duration of the
+# last snapshot write.
 REPLAY_S: Final = 2.0
-# A snapshot is also due when the log has grown by this much and by twice the size of a snapshot. It is due too when
-# this many bytes, and at least half, of the table ``value`` are unused, because only a snapshot frees them.
+# The threshold for two more snapshot triggers. First, the log has grown by this many bytes, and by twice the size of a
+# snapshot. Second, this many bytes of the table ``value``, and at least half of it, are unused. Only a snapshot frees
+# unused values.
 LOG_BYTES: Final = 64 * 2**20
 _RECORD_BYTES: Final = 100  # estimated size of a task in a snapshot, without its value
 IDS_PER_STATEMENT: Final = 10_000
@@ -45,7 +46,7 @@ IDS_PER_STATEMENT: Final = 10_000
 ENTRIES_KEPT: Final = 1_000
 BYTES_KEPT: Final = 32 * 2**20
 RETRY_S: Final = 10.0  # delay before a failed snapshot is retried
-# The longest wait in ``throttle``; short enough that the node still counts as available.
+# How long ``throttle`` may hold up requests for a running snapshot. It is short, so that readiness probes still pass.
 THROTTLE_S: Final = 0.5
 _LOAD: Final = """
 SELECT index, id, format, records FROM {schema}.snapshot
@@ -56,7 +57,7 @@ DELETE FROM {schema}.snapshot WHERE index = (SELECT max(index) FROM {schema}.sna
 """
 _PART_COUNT: Final = "SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot"
 _NEWEST: Final = "SELECT coalesce(max(index), 0) FROM {schema}.snapshot"
-# Keeps the entries from $1 on, whatever their size.
+# Deletes the log entries before index $1. The huge byte limit ensures that all later entries are kept.
 _COMPACT_BEFORE: Final = (
     "SELECT {schema}.compact((SELECT max(index) FROM {schema}.snapshot) - $1, 1::bigint << 62)"
 )
@@ -144,8 +145,9 @@ class SnapshotWriter:
         self._retry_at_s = inf
         self._replay_s = self._last_write_s = 0.0
         self._log_bytes = 0  # size of the entries since the last snapshot
-        self._peak_stored_bytes = 0  # since the last snapshot
-        # A snapshot older than this index still references many unused values.
+        # The highest ``Machine.stored_bytes`` (size of the values in the table ``value``) since the last snapshot.
+        self._peak_stored_bytes = 0
+        # The log index that a snapshot must reach in order to free the many values that have become unused.
         self._needed_index = 0
         self._latest_index = 0  # log index of the latest snapshot that this node knows
         self._is_requested = False
@@ -164,11 +166,12 @@ class SnapshotWriter:
         self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
 
     def start(self, machine: Machine, position: Position) -> None:
-        """Start writing a snapshot of the current state, which must be due."""
+        """Start writing a snapshot of the current state. Call this only if ``is_due`` returns True."""
         self._is_requested = False
         self._retry_at_s = inf
         if self._has_drained(machine):
-            # Only a snapshot from this index on frees the unused values, so another node's older one is not enough.
+            # Many stored values have become unused, and only a snapshot at this index or later frees them. Record the
+            # index, so that this write is not skipped in favor of another node's older snapshot.
             self._needed_index = position.log_index
         self._replay_s = 0.0
         self._log_bytes = 0
@@ -266,9 +269,9 @@ class SnapshotWriter:
 
 
 async def purge_before(primary: Primary, index: int) -> None:
-    """Delete all entries before ``index``, which the snapshot must cover, and wait until its unused values are gone.
+    """Delete the log entries before ``index``, and wait until the values that no task uses are deleted too.
 
-    Raises as :func:`load` does.
+    The latest snapshot must include the entry ``index``. Raises as :func:`load` does.
     """
     database = primary.database
     with closing(await primary.connect()) as connection:
@@ -284,7 +287,10 @@ async def purge_before(primary: Primary, index: int) -> None:
 async def store(
     connection: Connection, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
-    """Replace the snapshot, and mark the values that it does not use. The caller must hold the snapshot lock."""
+    """Replace the stored snapshot, and mark the values that the new snapshot does not reference for deletion.
+
+    The caller must hold the snapshot lock.
+    """
     count = await connection.fetchval(_PART_COUNT.format(schema=schema))
     for first in range(0, count, _PARTS_PER_STATEMENT):
         await connection.fetch(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)

@@ -7,15 +7,20 @@ stalls have extended one grace period several times, the limit rises to the requ
 
 from typing import Final
 
-STALL_S: Final = 1.0  # a longer round trip may have kept clients from renewing leases
+# A round trip that takes longer than this is a stall, because it may have kept clients from renewing their leases.
+STALL_S: Final = 1.0
 # Requests time out after this long, so such a round trip always counts as a stall.
 LONG_STALL_S: Final = 5.0
-# Short stalls are ignored once a grace period has been extended this often.
+# After stalls have extended the leases' grace period this often, the threshold rises to ``LONG_STALL_S``.
 MAX_EXTENSIONS: Final = 3
 
 
 class StallLimit:
-    """Computes the stall threshold from the lease grace periods in the log, whichever node has caused them."""
+    """Computes how long a round trip may take before it counts as a stall.
+
+    Each stall, at any node, extends the grace period in which leases do not expire. After several extensions the
+    threshold rises, so that the leases of dead workers still expire.
+    """
 
     def __init__(self) -> None:
         self._until_ms = 0

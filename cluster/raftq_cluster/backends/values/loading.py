@@ -30,10 +30,10 @@ from raftq_cluster.core.snapshots.digest import IncrementalDigest
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.task_logs import describe_value
 
-# An export loads values when it has this many bytes of them, or this many records.
+# An export collects records, and loads their values together once it reaches this many value bytes or records.
 BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
-# The values of one sink's outcomes are taken from the page cache at once, up to this size.
+# If the values for one caller total at most this size, the loader first tries a synchronous read from the page cache.
 QUICK_BYTES: Final = 256 << 10
 # The limits on concurrent reads for outcomes and queries: for reads above ``LARGE_BYTES``, and for smaller ones. They
 # bound memory use, because a waiting read has loaded nothing yet.
@@ -67,7 +67,8 @@ class ValueLoader:
         except TimeoutError:
             return {}
         try:
-            await asyncio.sleep(0)  # yield here, because a read from the page cache never does
+            # Let other tasks run first, because a read that hits the page cache never yields to the event loop.
+            await asyncio.sleep(0)
             return await self._reader.read(wanted)
         finally:
             slots.release()
@@ -75,7 +76,10 @@ class ValueLoader:
     # --- outcomes -------------------------------------------------------------------------------
 
     def call_sink(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
-        """Call a sink with loaded outcomes: at once if their values are small and cached, otherwise after the read."""
+        """Load the values in ``outcomes``, and pass the outcomes to the callback ``sink``.
+
+        If the values are small and cached, ``sink`` is called at once. Otherwise it is called after a background read.
+        """
         if self._reader.has_references() and references.in_result(outcomes):
             outcomes = [
                 references.replace_in_result(outcome, references.omit)
@@ -137,12 +141,13 @@ class ValueLoader:
     # --- reads ----------------------------------------------------------------------------------
 
     async def query(self, request: ReadRequest, answer: Awaitable[Any]) -> Any:
-        """Await the result of a query, and return it with its values, except those above its ``max_value_bytes``.
+        """Await a query's result, and load its values from disk. Values above ``max_value_bytes`` are not loaded.
 
         Raises:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
         """
-        # Also keep values that are stored later, because the state changes while a listing collects its rows.
+        # Protect values from deletion during the query. Include values that are stored later, because the state changes
+        # while a listing collects its rows.
         with self._reader.held(includes_future=True):
             result = await answer
             wanted = references.in_result(result) if self._reader.has_references() else []
@@ -179,7 +184,7 @@ class ValueLoader:
     async def records(
         self, batches: Iterable[Sequence[Record]]
     ) -> AsyncGenerator[Sequence[Record], None]:
-        """Yield the records of a snapshot with their values, each in a list of its own. Close it if you stop early.
+        """Yield each snapshot record, with its values loaded, as a list of one. Close the generator to stop early.
 
         An empty batch is passed on, because it lets the caller pause during a long search for the next record. Only the
         value files that exist at the start are protected from deletion. The export of a prefix reads the live state, so

@@ -23,7 +23,7 @@ _new: Final = tuple.__new__
 
 
 def in_result(result: Any) -> list[Reference]:
-    """Return the references of all rows of tasks and chunks within nested tuples and lists, in order."""
+    """Return, in order, the references to values on disk in all task and chunk rows that are nested in ``result``."""
     found: list[Reference] = []
     _collect((result,), found)
     return found
@@ -60,7 +60,8 @@ def in_records(records: Iterable[Record]) -> list[Reference]:
     found: list[Reference] = []
     for record in records:
         if record[0] in TASK_KINDS:
-            # Most tasks have no reference, and this test is faster than the call (``scripts/bench restart``).
+            # Most tasks have no value on disk, so test for that inline to avoid the slower call of
+            # ``references_of_task`` (``scripts/bench restart``).
             row = record[-1]
             has_optional = len(row) > OPTIONAL_POSITION
             if type(row[_VALUE]) is Stored or (has_optional and Stored in map(type, row[-1])):

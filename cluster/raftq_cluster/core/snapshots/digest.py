@@ -41,7 +41,8 @@ class IncrementalDigest:
 
     Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
 
-    A step puts the records of tasks and chunks whose values are on disk into ``unloaded``. Pass them to ``add_loaded``.
+    A record whose value is on disk cannot be hashed yet, so it goes into ``unloaded``. The caller must load those
+    values, and pass the records to ``add_loaded``.
     """
 
     def __init__(self, state: State) -> None:
@@ -87,7 +88,7 @@ class IncrementalDigest:
         self._set_result()
 
     def _add(self, record: Record) -> int:
-        """Hash a record in its hashed form, and return its size in bytes."""
+        """Add the hash of a record from ``_hashed_form`` to the total. Return the record's encoded size in bytes."""
         hashed = canonical_bytes(record)
         self._total += int.from_bytes(blake2b(hashed, digest_size=_BYTES).digest(), "big")
         return len(hashed)
@@ -101,7 +102,7 @@ class IncrementalDigest:
         self._snapshot.close()
 
     def _advance(self, record: Record) -> None:
-        """Count a record, or note the queue or set of docs that it begins."""
+        """Update the position counters and the current doc set, which ``_hashed_form`` adds to the records."""
         kind = record[0]
         if kind == snapshot.QUEUE:
             self._ready_count = 0
@@ -114,7 +115,10 @@ class IncrementalDigest:
             self._set_name = (namespace, key)
 
     def _hashed_form(self, record: Record) -> Record:
-        """Return a record as it is hashed: with its position or set, and without fields that are not state.
+        """Return the tuple to hash for a record.
+
+        The sum of hashes ignores order. So where order matters, the tuple includes the record's position or its doc
+        set. The head record loses the fields that are not part of the state.
 
         Changing these forms requires a new log format, because nodes compare their digests.
         """
