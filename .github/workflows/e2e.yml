@@ -50,6 +50,7 @@ jobs:
         uses: actions/setup-go@v6
         with: {go-version: stable, cache: false}
       - if: matrix.suite == 'eqc'
-        run: go install github.com/shiblon/entroq/cmd/eqc@latest
+        # A commit just after 1.1.0. Versions after 1.11 require protocol 2 over gRPC, which raftq does not support.
+        run: go install github.com/shiblon/entroq/cmd/eqc@a7fbfaada10d941e18a247febb2ba3e996926765
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/e2e ${{ matrix.suite }} ${{ matrix.arguments }}
