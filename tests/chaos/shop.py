@@ -21,6 +21,7 @@ from itertools import count
 from typing import Final
 
 import raftq
+from raftq_cluster.core.wide_claims import MAX_NARROW_QUEUES
 
 STEP_S: Final = 2.0  # a workflow step is slow, so that nearly every fault hits a running step
 BETWEEN_CALLS_S: Final = 0.2
@@ -99,7 +100,7 @@ def wait_for_runs(names: Sequence[str]) -> bool:
 class Shop:
     """One app with its worker. Each kind of call is a method, which returns whether it got the right result."""
 
-    def __init__(self, path: str, url: str) -> None:
+    def __init__(self, path: str, url: str, idle_functions: int) -> None:
         self._app = app = raftq.App(path, url)
         self._echo = app.job(keep="1h")(echo)
         self._talk = app.job(talk)
@@ -110,6 +111,8 @@ class Shop:
         self._poll = app.job(rate="3/s", burst=1)(poll)
         self._deliver = app.job(name="deliver", max_running=2)(poll)
         self._book = app.job(order="strict")(book)
+        for number in range(idle_functions):
+            app.job(name=f"idle{number}")(echo)
         serve = app.worker(concurrency=10).serve
         threading.Thread(target=lambda: asyncio.run(serve()), daemon=True).start()
 
@@ -190,7 +193,11 @@ def main(prefix: str, *addresses: str) -> None:
     for first in range(len(addresses)):
         path = f"{prefix}{first}"
         rotated = addresses[first:] + addresses[:first]
-        shop = Shop(path, rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated))
+        url = rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated)
+        # Nodes cache, index and log a claim differently if it names many queues. So every second worker has enough
+        # functions to send such wide claims.
+        idle_functions = MAX_NARROW_QUEUES + 1 if first % 2 == 0 else 0
+        shop = Shop(path, url, idle_functions)
         turns = (shop.polling, shop.slow_group, shop.strict)
         for call in (shop.job, shop.batch, shop.workflow, shop.stream, *turns):
             callers.append(threading.Thread(target=repeat, args=(call, path, is_over)))
