@@ -24,15 +24,19 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 
 # Disk bytes used per byte of log: the log byte itself, and its copy in a value file or in the next snapshot.
 GROWTH: Final = 2
-# The size of an insert without its value. It is used to estimate the tasks per byte of log, because each task also
-# reserves ``DRAIN_BYTES`` of disk space.
+# The size of a logged insert, not counting the task's value. Each task reserves ``DRAIN_BYTES`` of disk space, so this
+# size is needed to estimate how many tasks a stretch of log contains.
 MIN_INSERT_BYTES: Final = 40
-# The reserve has at least this many log segments: one for the log, one for a snapshot, and one that is in use.
+# New tasks must leave at least this many log segments' worth of disk space free: one for the log to grow, one for a
+# snapshot, and one for the segment in use.
 MIN_RESERVE_SEGMENTS: Final = 3
 
 
 class _Reading(NamedTuple):
-    """A member's disk space for new tasks, as of when this node's ``log.appended_bytes`` was ``log_bytes``."""
+    """A measurement of a member's disk space for new tasks.
+
+    ``log_bytes`` is the value of this node's ``log.appended_bytes`` that the measurement corresponds to.
+    """
 
     room_bytes: int
     log_bytes: int
@@ -62,22 +66,27 @@ class DiskSpace:
         self._me = engine.consensus.me
         self._reserve = reserve
         self._segment_bytes = segment_bytes
-        # A follower that the quorum does not need stops accepting entries when its room falls to this value (0 or
-        # less).
+        # A follower stops accepting entries when its space for new tasks falls to this value, unless the quorum needs
+        # that follower. A negative value means that part of the reserve may be used.
         self._floor = reserve_bytes(reserve * 3 // 4, segment_bytes) - reserve
         self._growth = GROWTH  # disk bytes used per byte of log
-        # The latest reading of each member. ``_quorum`` is the reading that limits the cluster.
+        # The latest disk space reading of each member. ``_quorum`` is the lowest reading among the members that a
+        # commit needs, and ``_measured`` is this node's own.
         self._readings: dict[str, _Reading] = {}
         self._quorum = self._measured = _Reading(sys.maxsize, 0, "")
         self.measure_at_bytes = 0
-        """When the log's ``appended_bytes`` reaches this value, measure again without waiting for the next second."""
+        """Once ``log.appended_bytes`` reaches this value, the disk space must be measured again at once."""
 
     def note_measured(self, room_bytes: int, applied: int, task_bytes: int) -> None:
-        """Record this node's room as of entry ``applied``. ``task_bytes`` is the average size of the values."""
+        """Record this node's disk space for new tasks, measured when entry ``applied`` was the last applied.
+
+        ``task_bytes`` is the average size of a task's value.
+        """
         self._growth = GROWTH + DRAIN_BYTES // (task_bytes + MIN_INSERT_BYTES)
         self._measured = _Reading(room_bytes, self._log.appended_bytes, self._me)
         self._record(self._me, room_bytes, applied)
-        # Measure again before half of the room can be used up, even if the next tasks are much smaller.
+        # Schedule the next measurement for when half of the space could be used up. Assume the worst case: tiny tasks,
+        # which use the most disk space per byte of log.
         max_growth = GROWTH + DRAIN_BYTES // MIN_INSERT_BYTES
         step_bytes = max(room_bytes // 2 // max_growth, self._reserve // 16)
         self.measure_at_bytes = self._log.appended_bytes + step_bytes
@@ -87,9 +96,9 @@ class DiskSpace:
             self._record(peer, report.storage.disk_room_bytes, report.applied)
 
     def _record(self, id_: str, room_bytes: int, applied: int) -> None:
-        """Store a member's reading, and find the reading that limits the cluster.
+        """Store a member's free space, and find the fullest of the members that a commit needs.
 
-        That choice holds until the next call, because appends reduce every member's room equally.
+        That member stays the fullest until the next call, because appends use the same space on every member.
         """
         log = self._log
         consensus = self._engine.consensus
@@ -119,9 +128,9 @@ class DiskSpace:
     def may_append(self, size_bytes: int) -> bool:
         """Return whether this node, as a follower, takes entries of this size.
 
-        A follower refuses entries that take its room below ``_floor``, but only if other voters that have more room and
-        still accept entries form a majority. Once the log stops growing, all nodes compare the same reports, so the
-        voters that a commit needs never keep refusing.
+        A follower refuses entries that would take its free space below ``_floor``, but only if the cluster can commit
+        without it. That requires a majority of other voters that have more space and still accept entries. The voters
+        cannot all keep refusing, because they compare the same reports once the log stops growing.
         """
         room_bytes = self._room_of(self._measured)
         if room_bytes - self._growth * size_bytes >= self._floor:

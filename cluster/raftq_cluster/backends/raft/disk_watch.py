@@ -26,8 +26,8 @@ SYNC_STALL_S: Final = 0.5
 # A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
 # a factor of up to three, because a sync covers up to three files.
 OUTLIER_FACTOR: Final = 4
-# Timeouts are extended by this many syncs of the majority. A write waits for the previous entry and then for its own,
-# and each of the two may have to wait for a sync that is already running.
+# On slow disks, timeouts are extended by this multiple of the majority's sync time. A write can take four syncs: two
+# for the previous entry and two for its own, because each entry may first have to wait for a running sync.
 ALLOWANCE_SYNCS: Final = 4
 # The most by which timeouts are extended, so that a node still responds within the client's default timeout of 30 s.
 MAX_ALLOWANCE_S: Final = 20
@@ -56,10 +56,10 @@ class DiskWatch:
         disk.on_synced = self._on_synced
 
     def _on_synced(self) -> None:
-        """Report a sudden slowdown at once, ahead of the acknowledgement of the synced entries.
+        """If this disk has suddenly slowed down, tell the peers before acknowledging the synced entries.
 
-        Otherwise a leader whose disk has slowed down at the same moment would consider this node fast, and transfer to
-        it.
+        Otherwise a leader whose disk has slowed down at the same moment would still consider this node fast, and
+        transfer leadership to it.
         """
         last_s = self._disk.last_sync_s
         if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:
@@ -119,8 +119,8 @@ class DiskWatch:
 
     def _transfer_leadership(self, *, is_stalled: bool) -> None:
         """Transfer leadership, if this node is the leader and another voter is eligible."""
-        # If all disks stall, for example on shared storage, another leader would be no better. So the new leader must
-        # have synced the whole log, including the entries on which this disk has stalled.
+        # After a stall, require a new leader that has synced the whole log, which proves that its disk works. If all
+        # disks have stalled, as on shared storage, a transfer would not help.
         max_lag = 0 if is_stalled else MAX_TRANSFEREE_LAG
         if transferee := self._engine.transfer.begin_to_best(self._is_eligible, max_lag):
             problem = "is stalled" if is_stalled else "is full"

@@ -50,10 +50,12 @@ from raftq_cluster.core.machine import Machine
 
 _log: Final = logging.getLogger(__name__)
 
-RETRY_S: Final = 0.1  # longest pause between rounds while a reply may have been lost
+# While requests are pending, a round runs at least this often, to retry after lost messages.
+RETRY_S: Final = 0.1
 APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
-# A failover takes this many round trips: two for the longer election timeout, and one each for the pre-vote, the vote,
-# the new leader's first entry, forwarding a request, and committing it.
+# Request timeouts are extended by this many round trips, so that a request survives a failover. A failover takes two
+# for the election timeout, and one each for the pre-vote, the vote, the new leader's first entry, forwarding the
+# request, and committing it.
 ALLOWANCE_ROUND_TRIPS: Final = 7
 
 
@@ -126,7 +128,7 @@ class Engine:
         self._guard(self._round)
 
     def submit(self, proposal: Proposal) -> None:
-        """Queue a proposal. If the engine cannot accept it, its sink is called with ``unavailable``."""
+        """Queue a proposal. If the engine cannot accept it, its result callback gets ``unavailable``."""
         reason = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
         if self._forwarding.submit(proposal, reason or self._outage):
             self._wake()
@@ -151,7 +153,8 @@ class Engine:
         self._outage = reason
         if reason:
             self.consensus.reads.fail(StoppedError(reason))
-            self._wake()  # the round fails the proposals
+            # The round that this schedules fails the waiting proposals.
+            self._wake()
 
     @property
     def is_serving(self) -> bool:
@@ -159,7 +162,8 @@ class Engine:
         if self._stop_reason:
             return False
         if self.consensus.is_leader:
-            return self.core.last_applied >= self.core.noop_index  # the first entry of its term
+            # A leader's term begins with the no-op entry at ``noop_index``.
+            return self.core.last_applied >= self.core.noop_index
         return bool(self.consensus.leader) and self._applied_term == self.consensus.term
 
     @property
@@ -175,7 +179,8 @@ class Engine:
     def is_quiescent(self) -> bool:
         """Whether the node is serving, has no proposal of its own in progress, and has no entries left to apply.
 
-        Uncommitted entries count too, because one may hand a task to a claim that has waited at this node.
+        Uncommitted entries also count as left to apply, because they may assign a task to a client that waits at this
+        node.
         """
         if not (self.is_serving and self._forwarding.is_idle):
             return False
@@ -334,8 +339,8 @@ class Engine:
         if handler is None:
             return
         self._guard(handler, peer, message)
-        # Many AppendAcks leave nothing to do, so ``Consensus`` sets ``needs_round`` for those that do. But during a
-        # transfer, any of them may show that the next leader now has the whole log.
+        # Every message needs a round except an AppendAck, for which ``Consensus`` decides itself. During a leadership
+        # transfer each AppendAck needs one too, because it may show that the next leader has caught up.
         if kind is not AppendAck or self.transfer.transferee:
             self.consensus.needs_round = True
 
@@ -359,7 +364,7 @@ class Engine:
     # --- the round ----------------------------------------------------------------------------
 
     def pause_applying(self, is_paused: bool) -> None:
-        """Apply no entries while ``is_paused``, because their values would pile up in memory."""
+        """Pause or resume applying entries. A pause keeps task values from piling up in memory."""
         was_paused, self._is_apply_paused = self._is_apply_paused, is_paused
         if was_paused and not is_paused:
             self._wake()
@@ -381,16 +386,21 @@ class Engine:
         self._guard(self._after_sync)
 
     def _after_sync(self) -> None:
-        """Run a round on any node, except on a leader that still needs acknowledgements and has nothing to write."""
+        """Run a round now that a disk sync has finished.
+
+        A leader skips the round if it has nothing to write and cannot commit until a peer acknowledges.
+        """
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._forwarding.queue:
-            # This round may begin the next sync at once. Do not let that sync delay applying again, or a busy follower
-            # would fall behind.
+            # A follower normally delays applying entries while a sync runs. Disable that here: this round may start the
+            # next sync at once, so a busy follower would fall behind.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
-        """Run the five steps. Step 5 runs at most once, and a follower may defer it during a sync (``ApplyDelay``).
+        """Run one round: (1) count commits, (2) append, (3) send, (4) begin a sync, (5) apply entries.
+
+        Step 5 runs at most once. A follower may defer it while a sync is running (``ApplyDelay``).
 
         If group commit is active, a leader applies (step 5) before it appends (step 2), so that its clients get their
         responses and can add their next requests to the new entry (``GroupCommit``).
@@ -404,7 +414,7 @@ class Engine:
             return
         self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
         if has_applied:
-            # Must follow ``update_leadership``, because it counts the queued proposals.
+            # This counts the queued proposals, so ``update_leadership`` must have queued them first.
             self._group_commit.note_responded()
         if self.transfer.transferee:
             self.transfer.advance(self.allowance_s)  # this can end the transfer
@@ -496,7 +506,7 @@ class Engine:
             self._append_entry(queue.take_entry())
 
     def _append_entry(self, proposals: list[Proposal]) -> None:
-        """Append one entry with these proposals and the waiting claims that can take their tasks."""
+        """Append one log entry with these proposals, plus any waiting claims for the tasks that they insert."""
         was_frozen = self._freezes.pop_freeze()
         now_ms = self.now_ms()
         seed = self._random.getrandbits(64)
@@ -512,7 +522,8 @@ class Engine:
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:
             self._note_full(error)
-            # Reject only the proposals. The claims keep waiting at their nodes, which submit them when tasks are ready.
+            # Reject the proposals, but not the claims that were added to them. Those claims still wait at their own
+            # nodes, which submit them when tasks are ready.
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))
@@ -521,7 +532,10 @@ class Engine:
                 self.consensus.replication.await_commit(node, index)
 
     def _can_apply(self) -> bool:
-        """Return False while the next committed entry waits for the disk. A round follows when it is ready."""
+        """Return False if applying is paused, or if the next entry must first be read from disk.
+
+        In both cases, the engine is woken when it can continue.
+        """
         return not self._is_apply_paused and self._disk.memory.request(self._applier.index + 1)
 
     def _apply(self) -> bool:

@@ -42,7 +42,7 @@ class EngineCallbacks(Protocol):
     """What the engine reports to the node that started it."""
 
     def applied(self) -> None:
-        """The engine has applied one or more entries and called their sinks."""
+        """The engine has applied one or more entries and delivered their outcomes to the callers."""
         ...
 
     def members_changed(self) -> None:

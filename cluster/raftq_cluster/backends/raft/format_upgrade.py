@@ -47,7 +47,10 @@ class FormatUpgrade:
         return newest
 
     def propose(self, log_format: int) -> None:
-        """Append a ``FORMAT`` entry for the result of ``checked_target``, if it is new. Raises ``RpcError``."""
+        """Append a ``FORMAT`` entry that switches to ``log_format``, unless the log already has that format.
+
+        Pass the result of ``checked_target``. Raises ``RpcError``.
+        """
         if log_format <= self._engine.log_format:  # appended already, though perhaps not applied
             return
         try:

@@ -17,12 +17,15 @@ import msgspec
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.rules import FIRST
 
-NOOP: Final = 0x01  # no payload; the state machine treats it as an outage, and extends leases
+# A no-op has no payload. It marks a time without a working leader, so applying it extends leases.
+NOOP: Final = 0x01
 CONFIG: Final = 0x10  # the whole member list follows
-PROPOSALS: Final = 0x11  # the origin of each proposal follows, then the encoded operations
+# A PROPOSALS entry has the id (``Origin``) of each proposal, and then the encoded operations.
+PROPOSALS: Final = 0x11
 FORMAT: Final = 0x12  # a number follows; later entries have that format
 
-MAX_MEMBERS: Final = 64  # far above any real cluster; limits the size of a damaged member list
+# A longer member list is rejected as damaged. No real cluster comes near this size.
+MAX_MEMBERS: Final = 64
 # Replaces the data directory id in the row of a banned node. It cannot be a real id, which has 16 hexadecimal digits.
 BANNED: Final = "banned"
 _CONFIG_VERSION: Final = 1

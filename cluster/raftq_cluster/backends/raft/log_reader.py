@@ -67,7 +67,8 @@ class LogReader:
             self.failure.note(error)
             await asyncio.sleep(RETRY_S)
         except StorageError as error:
-            # A snapshot may have made the entry obsolete meanwhile, and its segment may be deleted.
+            # Stop the node only if the log still has the entry. During the read, a snapshot may have made the entry
+            # obsolete and its segment may have been deleted.
             if wal.memory.paged_run(index)[:1] == run[:1]:
                 self._fail(str(error))
         else:

@@ -32,7 +32,8 @@ LOST_S: Final = 5.0  # a connected member counts as lost after this long without
 # A disconnected member counts as lost after this long without a report: long enough to ignore a brief reconnect, short
 # enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
-# Shorter outages are not reported, because every start and every election causes one.
+# A node reports that it cannot serve only after this many ticks (about a second each), because every start and every
+# election causes a brief outage.
 OUTAGE_TICKS: Final = 3
 _MAX_TEXT: Final = 300  # text fields of a report are cut to this many characters
 
@@ -45,14 +46,16 @@ class SyncTimes(NamedTuple):
 
 
 class StorageUse(NamedTuple):
-    """How full a member is, as in ``MemberStatus``; None if unknown."""
+    """A member's memory and disk use, as in ``MemberStatus``. A field is None if its value is unknown."""
 
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
-    max_memory_bytes: int | None = None  # its ``max_stored_bytes``
+    # The member's ``max_stored_bytes`` setting.
+    max_memory_bytes: int | None = None
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
-    is_stuck: bool = False  # it takes no more entries, because its disk is full
+    # Whether the member has stopped accepting entries because its disk is full.
+    is_stuck: bool = False
 
 
 class PeerStatus(NamedTuple):
@@ -114,7 +117,8 @@ class MemberStatuses:
         # What this node reports. ``advertise`` sets addresses and workers, and ``DiskWatch`` the state of the disk.
         self._started_s = monotonic()
         self._http = self._text = ""
-        self._workers: WorkersOf = list  # returns no workers
+        # Until ``advertise`` is called, ``list`` serves as a callback that returns no workers.
+        self._workers: WorkersOf = list
         self._warnings: WarningsOf = list
         self.is_full = self.disk_stalled = self.has_lost_commits = False
         self.storage = StorageUse()
@@ -127,7 +131,8 @@ class MemberStatuses:
         # The reports that each peer has relayed.
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
         self._disk_states: dict[str, _DiskState] = {}
-        self._disk_changed_s: dict[str, float] = {}  # no item until the state has changed once
+        # When each member's disk state last changed. A member is absent until the first change.
+        self._disk_changed_s: dict[str, float] = {}
         self.on_report: Callable[[str, PeerStatus], None] = lambda _peer, _report: None
         engine.on(StatusUpdate, self._on_status)
 
@@ -146,7 +151,8 @@ class MemberStatuses:
         self._engine.consensus.broadcast(self._status_update())
         known = self._reports.keys() | self._disk_states.keys()
         for id_ in known - {member.id for member in self._engine.members}:
-            # Keep an unlisted node that still sends reports: it may have just joined, while this node's log lags.
+            # Forget a non-member only once it stops sending reports. It may be a new member that this node's lagging
+            # log does not list yet.
             if self.is_lost(id_):
                 self._forget(id_)
 
@@ -179,7 +185,8 @@ class MemberStatuses:
                 "version": VERSION,
                 "clock": self._clocks.status_fields(),
                 "held": self._rollback_detector.status_fields(),  # the durable end of the log
-                "reads": self._engine.max_log_format,  # read as ``max_format``
+                # The receiver stores this as ``PeerStatus.max_format``.
+                "reads": self._engine.max_log_format,
                 "full": self.is_full,
                 "disk_stalled": self.disk_stalled,
                 "lost_commits": self.has_lost_commits,
@@ -203,13 +210,13 @@ class MemberStatuses:
         return [id_ for id_ in peers if id_ in self._reports and not self.is_lost(id_)]
 
     def _reports_to_relay(self) -> dict[str, dict[str, Any]]:
-        """Return the reports of the members that this node reaches and another one does not. Usually there are none."""
+        """Return the reports to pass on: those of members that this node can reach but some peer cannot."""
         reachable = self._reachable_with_report()
         missed = {id_ for peer in reachable for id_ in self._reports[peer].unreachable}
         return {id_: self._report_fields[id_] for id_ in reachable if id_ in missed}
 
     def _relayed_report(self, id_: str) -> PeerStatus | None:
-        """Return a member's report as another member has relayed it, if one has."""
+        """Return the report of member ``id_`` that a peer has passed on to this node; None if no peer has."""
         relays = (self._relayed_by[peer] for peer in self._reachable_with_report())
         return next((reports[id_] for reports in relays if id_ in reports), None)
 
@@ -220,14 +227,16 @@ class MemberStatuses:
         fields = update.fields
         self._reports[peer] = self._parse_report(fields)
         self.on_report(peer, self._reports[peer])
-        self._report_fields[peer] = {**fields, "relayed": {}}  # a report is relayed only once
+        # Keep the report for relaying, but without the reports nested in it, so that none is relayed twice.
+        self._report_fields[peer] = {**fields, "relayed": {}}
         relayed = _field(fields, "relayed", dict[str, dict[str, Any]], {})
         self._relayed_by[peer] = {
             id_: self._parse_report(report) for id_, report in relayed.items()
         }
         self._rollback_detector.on_status(peer, fields.get("held"))
         is_first_report = self._clocks.on_status(peer, fields.get("clock"))
-        if is_first_report:  # reply at once, because the peer needs the echo to compare the clocks
+        # Reply at once, because the peer needs its timestamp echoed to compare the two clocks.
+        if is_first_report:
             self._engine.send(peer, self._status_update())
 
     def _parse_report(self, fields: dict[str, Any]) -> PeerStatus:
@@ -344,7 +353,7 @@ class MemberStatuses:
         )
 
     def _own_report(self) -> PeerStatus:
-        """Return this node's values, without its workers and warnings, which the service adds itself."""
+        """Return this node's own status report. The service layer adds the workers and warnings later."""
         return PeerStatus(
             applied=self._engine.core.last_applied,
             http=self._http,

@@ -51,7 +51,9 @@ class AppendEntries(NamedTuple):
     """Log entries after ``(prev_index, prev_term)``; none in a heartbeat. Source: Raft, figure 2."""
 
     term: int
-    epoch: int  # counts the leader's probes of this peer (see ``replication``); echoed in replies
+    # Increases whenever the leader restarts replication to this peer. Replies echo it, so that the leader can recognize
+    # outdated replies.
+    epoch: int
     round: int  # the leader's latest ReadIndex round; echoed in replies
     commit: int
     prev_index: int
@@ -79,7 +81,7 @@ class AppendReject(NamedTuple):
 
 
 class HeartbeatAck(NamedTuple):
-    """The follower has received this read round in this term. Sent without waiting for a disk."""
+    """Confirms that the follower has received ReadIndex round ``round``. Sent without waiting for a sync."""
 
     term: int
     round: int
@@ -143,7 +145,10 @@ class ForwardProposals(NamedTuple):
 
 
 class ClaimWaits(NamedTuple):
-    """Claim ``number`` of ``process`` waits for a task, or has stopped waiting. See ``proposals/claim_sharing``."""
+    """Tells the leader that a client's claim has begun or stopped waiting for a task at the sender.
+
+    ``process`` and ``number`` identify the claim. See ``proposals/claim_sharing``.
+    """
 
     term: int
     process: int
@@ -155,7 +160,8 @@ class ProposalsRejected(NamedTuple):
     """The leader of ``term`` will never log these proposals. ``code`` is one of ``raftq.wire.codes``."""
 
     term: int
-    process: int  # as in ``ForwardProposals``
+    # The random id of the process that forwarded the proposals.
+    process: int
     numbers: tuple[int, ...]
     code: str
     detail: str
@@ -168,7 +174,7 @@ class ReadIndexRequest(NamedTuple):
 
 
 class ReadIndexReply(NamedTuple):
-    """A node that has applied ``read_index`` has everything that was committed when request ``number`` was sent."""
+    """The reply to ``ReadIndexRequest`` ``number``: its reads may proceed once ``read_index`` is applied."""
 
     number: int
     read_index: int
@@ -217,14 +223,14 @@ class RpcReply(NamedTuple):
 
 
 class AppliedHash(NamedTuple):
-    """The sender's applied hash (``core.hash_chain``) at this log entry."""
+    """The sender's running hash of all entries that it has applied up to log index ``entry``."""
 
     entry: int  # a log index, here and in the next three messages
     chain: int  # the hash
 
 
 class AppliedHashRequest(NamedTuple):
-    """Send your applied hash at this entry, as soon as you have applied it."""
+    """Asks a peer to send its ``AppliedHash`` for log index ``entry``, once it has applied that entry."""
 
     entry: int
 
@@ -237,7 +243,7 @@ class StateDigest(NamedTuple):
 
 
 class StateDigestRequest(NamedTuple):
-    """Send your digest as of ``entry``, unless you are still calculating it."""
+    """Asks a peer for its ``StateDigest`` at log index ``entry``. Ignored while that is being computed."""
 
     entry: int
 
@@ -281,7 +287,8 @@ def _has_type(kind: type) -> Callable[[object], bool]:
 
 
 _Check: TypeAlias = Callable[[object], bool]
-_N: Final = _is_number  # short, so that each kind fits on one line
+# A short alias, so that each row of ``_KINDS`` fits on one line.
+_N: Final = _is_number
 # Tag -> (message class, one check for each of its fields). ``decode`` requires the numbers to be the first fields.
 _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     1: (AppendEntries, (_N, _N, _N, _N, _N, _N, _has_type(bool), _is_rows)),
@@ -312,7 +319,7 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
 
 
 def _shape_of(kind: type[Any], checks: tuple[_Check, ...]) -> tuple[type[Any], int, list[_Check]]:
-    """Prepare a row of ``_KINDS`` for ``decode``."""
+    """Return the message class, the count of its leading integer fields, and the other fields' checks."""
     number_count = checks.count(_N)
     other_checks = list(checks[number_count:])
     return kind, number_count, other_checks
@@ -349,7 +356,8 @@ def decode(frame: bytes) -> Message:
     if len(fields) != number_count + len(checks):
         raise PeerError(f"a frame of kind {kind.__name__} has {len(fields)} fields")
     for number in fields[:number_count]:  # inlined for speed: thousands of frames arrive per second
-        if type(number) is not int or number < 0:  # MessagePack has no integer above MAX_NUMBER
+        # No upper bound is checked, because MessagePack cannot encode an integer above MAX_NUMBER.
+        if type(number) is not int or number < 0:
             raise PeerError(f"a frame of kind {kind.__name__} is malformed")
     for check, field in zip(checks, fields[number_count:], strict=True):
         if not check(field):

@@ -82,10 +82,11 @@ DRAIN_S: Final = 10.0
 TICK_S: Final = 1.0  # interval of the periodic checks and status reports
 # How long the leader keeps log entries for a silent peer. This is longer than the restart of a node takes.
 LAGGING_S: Final = 60.0
-# A node that hears from its leader gets this much longer for a readiness probe, because it is probably only busy.
+# The timeout of a readiness probe is extended by this much while the node still hears from its leader. Such a node is
+# probably only busy.
 BUSY_ALLOWANCE_S: Final = 0.5
-# How many status reports a node sends between finding lost commits and stopping. It sends several, because its peers
-# may have to reconnect first.
+# A node stops when it finds that the leader lacks committed entries, but first tells its peers in this many status
+# reports. One report could be missed, because peers may have to reconnect.
 LAST_REPORTS: Final = 3
 
 
@@ -95,12 +96,12 @@ class RaftNode:
     You can still read ``applier`` and ``engine`` after ``close``; they no longer change.
     """
 
-    # The parts around the engine. Each group is made once, by the method that its comment names.
-    # ``_set_up_values``: move values to disk, and read them.
+    # The node's components, grouped by the method that creates them. ``_set_up_values`` creates these, which move task
+    # values to disk and read them back.
     value_reader: ValueReader
     values: ValueLoader
     _spiller: Spiller
-    # ``_set_up_checks``: watch this node and its peers.
+    # ``_set_up_checks`` creates these, which monitor this node and its peers.
     statuses: MemberStatuses
     hash_check: HashCheck
     digests: DigestCheck
@@ -109,11 +110,11 @@ class RaftNode:
     _disk_space: DiskSpace
     _status_log: StatusLog
     _readiness: Readiness
-    # ``_set_up_membership``: change the members, and find them.
+    # ``_set_up_membership`` creates these, which add, remove and discover members.
     membership: MembershipChanges
     _join_handler: JoinHandler
     _discovery: PeerDiscovery
-    # ``_set_up_snapshots``: take and receive snapshots.
+    # ``_set_up_snapshots`` creates these, which take and receive snapshots.
     _compactor: Compactor
     _receiver: SnapshotReceiver
     purger: Purger
@@ -138,12 +139,13 @@ class RaftNode:
         self._is_started = False  # true once ``open`` has finished waiting for a leader
         self._last_index_at_start = files.store.wal.memory.last_index
         self._timer: asyncio.TimerHandle | None = None  # calls ``_tick``
-        self._last_write_number = files.store.last_number  # as of the last ``_tick``
+        # The store's write counter at the last ``_tick``. If it is unchanged, the log is idle.
+        self._last_write_number = files.store.last_number
 
         # Disk space, updated at least once a second by ``_check_disk_space``.
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
-        # With less than this left, the disk counts as full.
+        # The disk counts as full when ``disk_left_bytes`` falls below this reserve.
         self._min_disk_left_bytes = reserve_bytes(
             env.compaction_limits.min_disk_free_bytes, env.segment_bytes
         )
@@ -153,7 +155,8 @@ class RaftNode:
         self._set_up_engine(files, env)
         self._set_up_values(files, env)
         self._set_up_checks(files, env)
-        self._set_up_membership(env)  # needs ``statuses``
+        # This must follow ``_set_up_checks``, which creates ``statuses``.
+        self._set_up_membership(env)
         self._set_up_snapshots(files, env)
 
     def _set_up_engine(self, files: NodeFiles, env: NodeEnvironment) -> None:
@@ -318,7 +321,8 @@ class RaftNode:
     ) -> "RaftNode":
         """Open the directory, load the state, and wait until the node has caught up with the log.
 
-        ``on_loader`` is called before any entry is applied, because the event listener may need values by then.
+        ``on_loader`` receives the loader for task values on disk. It is called before any entry is applied, because the
+        event listener may need to load values during the replay.
 
         Raises:
             StartError: the node cannot start; the message tells the operator why.
@@ -365,7 +369,7 @@ class RaftNode:
             self._readiness.start(is_ready=False)
         else:
             self._readiness.start(is_ready=True)
-        # Measure again, so that the replayed entries do not count as pending disk use.
+        # Measure the disk again. The earlier measurement set space aside for the entries that were not yet replayed.
         self._check_disk_space()
         self._compactor.is_replaying = False
         self._is_started = True
@@ -392,7 +396,8 @@ class RaftNode:
         self._sender.close()
         # Disconnect first, so that no peer waits for this node during its last snapshot.
         await self._network.stop()
-        if is_drained:  # after a fatal error, the state cannot be trusted
+        # Take a final snapshot only after a clean drain, because a fatal error may have corrupted the state.
+        if is_drained:
             await self._compactor.take_last_snapshot(drain_s)
         await self._compactor.close()
         await self._log_reader.close()
@@ -458,7 +463,10 @@ class RaftNode:
             self._on_fatal(self._fatal_message(reason))
 
     def _fatal_message(self, reason: str) -> str:
-        """Add the recovery command after a poison entry. Clients see only ``reason``, which names no path."""
+        """Return ``reason``, plus the recovery command if a log entry crashed the state machine.
+
+        The command contains local paths, so it is kept out of ``reason``, which clients see.
+        """
         if self.applier.poison is None:
             return reason
         directory = self._files.data_dir.path.absolute()
@@ -517,9 +525,11 @@ class RaftNode:
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         consensus = self.engine.consensus
-        # Unlike ``consensus.leader``, ``core.leader`` still names a leader whose heartbeats are late.
+        # Accept chunks even if the leader's heartbeats are late. That requires ``core.leader``, because
+        # ``consensus.leader`` is empty then.
         is_from_leader = chunk.term == consensus.term and peer == consensus.core.leader
-        # Installing may shorten the log, which must wait until the term is on disk (``Consensus._may_truncate``).
+        # Ignore chunks until the current term is on disk. Installing a snapshot may truncate the log, which is unsafe
+        # before then (``Consensus._may_truncate``).
         if is_from_leader and consensus.is_term_durable:
             self._receiver.on_chunk(peer, chunk)
 
@@ -583,7 +593,7 @@ class RaftNode:
         return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits, *rest)
 
     def _check_other_members(self) -> None:
-        """Find the voter with the least memory, and help the followers that lag because their disks are full."""
+        """Find the other voters' lowest memory limit, and arrange smaller snapshots for full followers."""
         consensus = self.engine.consensus
         statuses = self.statuses
         limits = [
@@ -599,8 +609,8 @@ class RaftNode:
                 load = self.load()
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
                 has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
-                # Also help a follower that already waits for a snapshot, because the size of its old state does not
-                # tell how large a snapshot would fit.
+                # Offer a fresh snapshot if the state is now a quarter smaller than the follower's. Also do so if the
+                # follower needs a snapshot anyway: the size of its old state does not show what would fit.
                 if has_shrunk or progress.next < self._wal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
@@ -619,7 +629,8 @@ class RaftNode:
             self._on_lost_directory(error)
         self._compactor.tick(self._disk_free_bytes)
         self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
-        # Compacting sparse value files frees more space than it uses, so it may take up to half of the disk reserve.
+        # Let the compaction of mostly unused value files take up to half of the disk reserve, because it frees more
+        # space than it uses.
         self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
         if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
@@ -662,14 +673,20 @@ class RaftNode:
             return f"no report could be written ({error}); docs/recovery.md"
 
     def _mark_rolled_back(self, reason: str) -> None:
-        """Mark the directory as an old copy, because the peers that noticed may be gone at the next start. Blocks."""
+        """Record on disk that this data directory is an outdated copy, so that it cannot be used. Blocks.
+
+        Without that record, the node could restart while the peers that detected the problem are down.
+        """
         try:
             self._files.data_dir.mark_unusable(rollback_report(reason), OLDER_COPY_REPORT_NAME)
         except StorageError as error:
             _log.error("the report could not be written: %s", error)
 
     def _on_lost_directory(self, error: StorageError) -> None:
-        """Stop the node, because its writes would not survive a restart. A single node stays up to allow an export."""
+        """Stop the node, because its data directory is gone and new writes would not survive a restart.
+
+        A node without peers keeps running instead, so that the operator can export its tasks.
+        """
         if self._has_peers():
             self.engine.fail(f"the data directory is gone: {error}")
         elif self._disk_free_bytes:  # log only once: ``_disk_free_bytes`` is 0 from now on

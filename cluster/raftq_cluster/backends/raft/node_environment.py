@@ -31,7 +31,8 @@ def system_runner() -> Runner:
 
 
 def _random() -> Random:
-    # Entry seeds only choose tasks and protect no secret. They need only differ between nodes and between starts.
+    # A non-cryptographic generator is enough, because its numbers protect no secret. They only need to differ between
+    # nodes and between starts.
     return Random(SystemRandom().getrandbits(256))  # noqa: S311
 
 
@@ -57,7 +58,7 @@ class NodeEnvironment:
     monotonic: Callable[[], float] = time.monotonic
     # CPU time of the event loop's thread, in seconds.
     cpu_time: Callable[[], float] = time.thread_time
-    # The caller must start the detector.
+    # Detects that the process was frozen. Whoever creates the environment must start the detector.
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)  # election and heartbeat timeouts
     network: Network = field(default_factory=NullNetwork)
@@ -67,7 +68,9 @@ class NodeEnvironment:
     paging_limits: PagingLimits = PagingLimits()  # noqa: RUF009 - an immutable tuple
     spill_limits: SpillLimits = SpillLimits()  # noqa: RUF009 - an immutable tuple
     segment_bytes: int = SEGMENT_BYTES
-    max_memory_bytes: int = sys.maxsize  # ``max_stored_bytes``, which the other members must know
-    formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
+    # This node's ``max_stored_bytes`` setting, which it reports to the other members.
+    max_memory_bytes: int = sys.maxsize
+    # The log formats that this node can read.
+    formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = NEWEST  # the log format that a new cluster starts with
     events: EventListener | None = None  # gets the events of applied entries

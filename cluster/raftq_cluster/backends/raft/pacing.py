@@ -18,25 +18,27 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 
 STEP_S: Final = 0.005  # the resolution of the round timer
-# The longest time that group commit delays a proposal. The wait is also limited to the commit latency of the last
-# entry, but on a slow disk that is longer than clients need to send their next request.
+# The longest time that group commit delays a proposal. The delay is normally the previous entry's commit latency. This
+# cap matters on slow disks, where that latency far exceeds the time that clients need to send their next request.
 MAX_WAIT_S: Final = 0.002
-# The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
-# too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
+# The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
+# fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
 TIMER_SLACK_S: Final = 0.0001
-# The most entries in one group commit backoff, including the entry whose wait gained nothing.
+# If waiting for more proposals gains nothing, group commit is suspended for a growing number of entries. This is the
+# limit of that number, counting the entry that waited in vain.
 MAX_BACKOFF_ENTRIES: Final = 63
-# With this many unapplied entries, applying is the bottleneck: a leader stops appending, a follower stops delaying.
+# With this many unapplied entries, a node gives priority to applying them: a leader stops appending, and a follower no
+# longer waits for its disk sync before applying.
 MAX_ENTRIES_AHEAD: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
 # wait at the follower learn of new tasks only from applied entries.
 APPLY_EVERY_S: Final = 0.01
-# The time between pipelined entries is ``MAX_WAIT_S``, plus this for each entry in flight. So a round trip of 80 ms has
-# about 11 entries. ``MAX_ENTRIES_AHEAD`` limits their number.
+# While earlier entries are uncommitted, the leader waits ``MAX_WAIT_S`` before the next append, plus this much for each
+# uncommitted entry. With a round trip of 80 ms, about 11 entries are then in flight.
 SPACING_S: Final = 0.0005
-# If proposals wait this long behind an uncommitted entry, workers could not renew their leases. The leader then
-# logs a ``NOOP``, as at the start of a term, and the state machine treats that as an outage (``tables/lease_grace``). A
-# leader whose process was frozen does the same.
+# The log counts as stalled if proposals wait this long behind an uncommitted entry. Workers cannot renew their leases
+# during a stall. So the leader then logs a ``NOOP``, which makes the state machine grant leases a grace period
+# (``tables/lease_grace``).
 STALL_S: Final = 1.0
 
 
@@ -82,8 +84,9 @@ class GroupCommit:
     For each entry, the leader calls ``note_responded`` when it has applied the previous one, ``keep_waiting`` until
     that returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
 
-    If clients send no further requests, waiting only adds latency. So after useless waits in a row, the next 0, 2, 6,
-    ... entries skip the wait. The leader does not call ``note_responded`` during this backoff.
+    If clients send no further requests, waiting only adds latency. So consecutive useless waits cause an exponential
+    backoff: the next 0, 2, 6, ... entries skip the wait. The leader does not call ``note_responded`` during this
+    backoff.
     """
 
     def __init__(
@@ -96,18 +99,19 @@ class GroupCommit:
         self._loop = asyncio.get_running_loop()
         self._monotonic = monotonic
         self._callback = callback
-        # The previous entry.
+        # When the previous log entry was appended.
         self._appended_s = 0.0
         self._unanswered = 0  # proposals that are appended and have no response yet
-        # What the next entry waits for.
+        # The next entry waits until about ``_answered + _queued_before`` proposals are queued, or until the deadline.
         self._answered = 0  # proposals just completed, whose clients may send more
         self._queued_before = 0  # proposals that were already queued when those completed
         self._deadline_s = 0.0
-        # The wait itself.
+        # Whether the next entry is being delayed, and the queue's length when that delay began.
         self._is_waiting = False
         self._queued_at_wait_start = 0
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
-        # The backoff, counted in entries: 1, 3, 7, ... The first of them is the entry whose wait was useless.
+        # After a wait that gained nothing, waiting is suspended for 1, 3, 7, ... entries. That count includes the entry
+        # that waited in vain.
         self._backoff = 0  # the length of the last backoff; 0 after a useful wait
         self._backoff_left = 0
 
@@ -119,9 +123,10 @@ class GroupCommit:
     def note_responded(self) -> None:
         """Record that clients have their responses, and expect one new proposal for each completed proposal.
 
-        The wait for them lasts as long as the previous entry took, up to ``MAX_WAIT_S``.
+        The next entry waits for these proposals as long as the previous entry took to complete, but at most
+        ``MAX_WAIT_S``.
 
-        First queue the proposals that have arrived so far, or they would be mistaken for the expected ones.
+        The caller must first queue the proposals that have already arrived. Otherwise they would be counted as new.
         """
         self._answered, self._unanswered = self._unanswered, 0
         self._queued_before = len(self._queue)
@@ -129,13 +134,13 @@ class GroupCommit:
         self._deadline_s = now_s + min(now_s - self._appended_s, MAX_WAIT_S)
 
     def keep_waiting(self) -> bool:
-        """Begin or continue the wait and return True, or end it and return False. The queue must not be empty.
+        """Return whether to delay the next entry for more proposals. The queue must not be empty.
 
         The wait ends when most of the expected proposals are queued, they fill an entry, or the deadline has passed.
         """
         queued = len(self._queue)
         expected = self._answered + self._queued_before
-        # Seven eighths are enough, because a few clients are slow or send nothing more.
+        # Wait for only 7/8 of the expected proposals, because a few clients are slow or send nothing more.
         is_complete = queued >= expected - expected // 8 or self._queue.is_entry_full()
         left_s = 0.0 if is_complete else self._deadline_s - self._monotonic()
         if left_s > 0:
@@ -166,7 +171,8 @@ class GroupCommit:
         self._appended_s = self._monotonic()
         if self._backoff_left:
             self._backoff_left -= 1
-            self._unanswered = 0  # earlier entries were completed without ``note_responded``
+            # ``note_responded`` is not called during a backoff, so reset the count here.
+            self._unanswered = 0
         self._unanswered += proposals
 
     def _on_timer(self) -> None:
@@ -196,8 +202,8 @@ class Pipeline:
         """Return whether the next entry has to wait behind ``in_flight`` uncommitted ones."""
         now_s = self._monotonic()
         self._blocked_since_s = min(self._blocked_since_s, now_s)
-        # Wait during a sync, and also during a stall: a new entry would advance the log time, and so expire leases that
-        # workers could not renew.
+        # Hold the entry back while the disk syncs or commits have stalled. During a stall, a new entry would advance
+        # the log's clock, and so expire leases that workers had no chance to renew.
         if is_syncing or now_s - self._advanced_s > STALL_S / 2:
             return True
         left_s = self._appended_s + MAX_WAIT_S + in_flight * SPACING_S - now_s
@@ -212,7 +218,7 @@ class Pipeline:
         self._blocked_since_s = now_s if has_more else inf
 
     def begin_entry(self, in_flight: int) -> bool:
-        """Record that an entry is being appended, and return whether it follows a stall."""
+        """Record that an entry is being appended. Return whether proposals were blocked for over ``STALL_S``."""
         self._appended_s = now_s = self._monotonic()
         has_stalled = self._has_stalled or now_s - self._blocked_since_s > STALL_S
         if not in_flight:

@@ -24,13 +24,15 @@ class PeerHandler:
     def __init__(self, max_format: int) -> None:
         self.max_format = max_format  # the highest log format that this node can read
         self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
-        self.handle_request: RequestHandler = _refuse_request  # see ``membership/join_messages``
+        # Handles other nodes' requests to identify this node or to join (``membership/join_messages``).
+        self.handle_request: RequestHandler = _refuse_request
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
         self.check_membership: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
-        self.mark_unusable: Callable[[str], None] = _ignore  # takes the reason
+        # Marks the data directory as unusable. Its argument is the reason.
+        self.mark_unusable: Callable[[str], None] = _ignore
         self.on_peer_connected: Callable[[str], None] = _ignore  # takes the peer's id
 
     def identity(self) -> PeerIdentity:

@@ -16,8 +16,8 @@ MAX_CALLS: Final = 64  # requests from other members that this node handles at t
 class RpcError(Exception):
     """A request was refused, here or by another member, or got no response. ``code`` is one of ``raftq.wire.codes``.
 
-    ``is_retryable`` tells ``join_handler`` that a later attempt may succeed although the code does not say so. It is
-    not sent to the calling member.
+    ``is_retryable`` tells ``join_handler`` that a later attempt may succeed, even if ``code`` normally means a
+    permanent refusal. The flag is local: it is not included in replies to other members.
     """
 
     def __init__(self, code: str, detail: str, *, is_retryable: bool = False) -> None:

@@ -27,14 +27,15 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 
 _log: Final = logging.getLogger(__name__)
 
-# After this long without a leader, any voter may campaign. It is three to six election timeouts, so nodes
-# with good clocks have had their chance.
+# After this long without a leader, a voter may campaign even if its clock is wrong. This is three to six election
+# timeouts, so the nodes with good clocks get to try first.
 LEADERLESS_S: Final = 3.0
 # The default for the largest allowed difference between clocks. A leader change shortens a lease by at most this.
 MAX_SKEW_MS: Final = 500
-# The leader logs an error if log time and wall clock differ by more.
+# The leader logs an error if the time that it stamps on log entries differs from its wall clock by more than this.
 MAX_LOG_TIME_OFF_MS: Final = 10_000
-# Timers adapt to round trips up to this long. A longer one is congestion, which must not postpone a failover.
+# Raft's timeouts grow with the round-trip time, but only up to this limit. A longer round trip indicates congestion,
+# which must not postpone a failover.
 MAX_ROUND_TRIP_S: Final = 0.4
 
 
@@ -56,8 +57,10 @@ class ClockMonitor:
         self._max_skew_ms = max_skew_ms
         self._offsets = ClockOffsets(me, max_skew_ms)
         self.latest = ClockStates({}, {})  # the result of the last tick, for status reports
-        self._is_log_time_wrong = False  # the error has been logged
-        self._is_established = False  # whether this node's log time is established
+        # Set while log time is far from the wall clock, so that the error is logged only once.
+        self._is_log_time_wrong = False
+        # True once this node has been the leader, or has adopted a log time that came from a leader.
+        self._is_established = False
         # When a leader was last known; initially the node's start.
         self._leader_seen_s = monotonic()
 
@@ -89,7 +92,10 @@ class ClockMonitor:
         return {**self._offsets.status_fields(self._now()), "established": self._is_established}
 
     def on_status(self, peer: str, fields: object) -> bool:
-        """Record the clock fields of a member's report. Return True for its first report, which needs a reply."""
+        """Record the clock fields of a peer's status report.
+
+        Returns True if this is the peer's first report. The caller should then reply at once.
+        """
         is_first = self._offsets.on_status(peer, fields, self._now())
         self._note_leader()
         is_leader = peer == self.engine.consensus.leader
@@ -146,7 +152,7 @@ class ClockMonitor:
     def _check_log_time(self) -> None:
         """Log an error if the leader's log time is far from its wall clock, as after a start with a wrong clock.
 
-        Such an error lasts long, because log time corrects itself by only 1 % of the elapsed time.
+        The difference persists for a long time, because log time is corrected by at most 1 % of the elapsed time.
         """
         ahead_ms = self._clock.ahead_of_wall_ms()
         is_wrong = self.engine.is_established_leader and abs(ahead_ms) > MAX_LOG_TIME_OFF_MS
@@ -154,7 +160,8 @@ class ClockMonitor:
             if ahead_ms > 0:
                 direction, effect = "ahead of", "early"
             else:
-                # A restart helps, because a node starts log time at the wall clock unless it meets a running peer.
+                # Advise restarting all nodes: a starting node resets log time to its wall clock, but only if no running
+                # peer passes on the old log time.
                 direction = "behind"
                 effect = "late; to fix that, stop all nodes and start them again"
             _log.error(
@@ -167,7 +174,10 @@ class ClockMonitor:
         self._is_log_time_wrong = is_wrong
 
     def _note_leader(self) -> None:
-        """Update the leader-dependent fields. This polls, because the engine reports no leader change."""
+        """Record whether a leader is known, and whether this node is that leader.
+
+        The monitor has to poll for this, because the engine has no callback for leader changes.
+        """
         if self.engine.consensus.leader:
             self._leader_seen_s = self._monotonic()
         if self.engine.consensus.is_leader:

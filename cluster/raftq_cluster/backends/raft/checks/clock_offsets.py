@@ -23,15 +23,18 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
 MAX_ROUND_TRIP_US: Final = 10_000_000
-# The shortest sample is used, because the others may include queueing delay.
+# How many round-trip samples are kept for each peer. Only the shortest is used, because the others may include queueing
+# delay.
 ROUND_TRIP_SAMPLES: Final = 5
 MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
 _US_PER_S: Final = 1_000_000
 
 OK: Final = "ok"
 OFF: Final = "off"
-UNKNOWN: Final = "unknown"  # this node has readings of fewer than a majority of the voters
-SPLIT: Final = "split"  # there are enough readings, but no majority agrees
+# A clock's state is unknown while this node has read fewer than a majority of the voters' clocks.
+UNKNOWN: Final = "unknown"
+# The state is split if enough clocks have been read, but no majority of them agrees on the time.
+SPLIT: Final = "split"
 
 
 class LocalClock(NamedTuple):
@@ -46,10 +49,13 @@ class RemoteClock(NamedTuple):
     """Another node's clocks, as differences from this node's monotonic clock, which does not jump."""
 
     received_us: int  # when the reading arrived, by our monotonic clock
-    wall_ahead_us: int  # its wall clock minus our monotonic clock
-    log_ahead_us: int  # its log time minus our monotonic clock
+    # The peer's wall clock minus our monotonic clock.
+    wall_ahead_us: int
+    # The peer's log time minus our monotonic clock.
+    log_ahead_us: int
     uncertainty_us: int
-    is_established: bool  # whether its log time comes from a leader; see ``clock_monitor``
+    # Whether the peer's log time originates from a leader, so that this node may adopt it.
+    is_established: bool
     round_trips_us: tuple[int, ...]  # the round-trip times of the last readings, newest first
 
 
@@ -88,10 +94,13 @@ class ClockOffsets:
     def __init__(self, me: str, max_skew_ms: int) -> None:
         self._me = me
         self._skew_us = 1_000 * max_skew_ms
-        # What to echo: peer -> (its last timestamp, when that arrived).
+        # Peer id -> (the peer's last timestamp, when it arrived here). Our reports echo the timestamp, so that the peer
+        # can measure the round-trip time.
         self._timestamps: dict[str, tuple[int, int]] = {}
         self._readings: dict[str, RemoteClock] = {}
-        self._first_sent_us: int | None = None  # an earlier timestamp is not from this process
+        # The first timestamp that this process sent. An echo of an earlier timestamp was meant for a previous process,
+        # and is ignored.
+        self._first_sent_us: int | None = None
 
     def status_fields(self, now: LocalClock) -> dict[str, Any]:
         """Return this node's times and the echoes of its peers' timestamps, for a status report."""
@@ -109,7 +118,7 @@ class ClockOffsets:
         }
 
     def on_status(self, peer: str, fields: object, now: LocalClock) -> bool:
-        """Record a peer's times. Return True for its first report, which should get our times in reply at once.
+        """Record a peer's clock readings. Return True for its first report, which needs a prompt reply.
 
         A report of an unknown shape is ignored, because it may come from another version of raftq.
         """
@@ -131,7 +140,8 @@ class ClockOffsets:
                 wall_ahead_us=fields["wall_us"] - read_at_us,
                 log_ahead_us=fields["log_us"] - read_at_us,
                 uncertainty_us=half_us + 1,  # rounded up
-                is_established=fields.get("established") is True,  # added by ``clock_monitor``
+                # The peer's ``ClockMonitor`` adds this field to the report.
+                is_established=fields.get("established") is True,
                 round_trips_us=(trip_us, *earlier_us)[:ROUND_TRIP_SAMPLES],
             )
         return is_first
@@ -161,7 +171,7 @@ class ClockOffsets:
         self._readings.pop(peer, None)
 
     def is_established(self, peer: str) -> bool:
-        """Return whether the last reading of a peer has an established log time."""
+        """Return whether the peer last reported that its log time originates from a leader."""
         return peer in self._readings and self._readings[peer].is_established
 
     def log_us_of(self, peer: str, now: LocalClock) -> tuple[int, int] | None:
@@ -207,7 +217,7 @@ class ClockOffsets:
 
 
 def _state(span: _Span, voter_spans: Collection[_Span], majority: int) -> str:
-    """Return the state of the clock with this span."""
+    """Classify a clock by whether its offset interval, ``span``, overlaps those of a majority of voters."""
 
     def is_agreed(point: int) -> bool:
         return sum(voter_span.has(point) for voter_span in voter_spans) >= majority

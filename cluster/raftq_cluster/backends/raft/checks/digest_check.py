@@ -45,7 +45,8 @@ _log: Final = logging.getLogger(__name__)
 # the rows that change meanwhile.
 MAX_RUNNING: Final = 2
 MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
-# No digest is calculated for an entry that is older than this in log time, because such an entry is being replayed.
+# A ``Verify`` entry that is older than this when it is applied is being replayed from the log. Nobody waits for its
+# digest, so none is calculated.
 STALE_MS: Final = 60_000
 # How long to wait for missing digests when the known ones differ and none has a majority.
 DECIDE_S: Final = 30.0
@@ -57,7 +58,8 @@ class _Comparison:
     """The digests that are known for one log entry."""
 
     def __init__(self, now_s: float) -> None:
-        self.reported: dict[str, str] = {}  # member id -> digest; "" or DAMAGED if it has none
+        # Member id -> state digest. A member that could not compute a digest reports "" or DAMAGED.
+        self.reported: dict[str, str] = {}
         self.machine: Machine | None = None  # the state machine that this node digested
         self.since_s = now_s
         self.is_decided = False
@@ -176,7 +178,7 @@ class DigestCheck:
 
     async def _calculate(self, index: int, machine: Machine, digest: IncrementalDigest) -> None:
         try:
-            # If an installed snapshot replaces the state, the result is "".
+            # If a snapshot replaces the state meanwhile, the calculation stops and ``digest.result`` is "".
             is_damaged = await self._values.complete(
                 digest, lambda: self._applier.machine is machine
             )

@@ -28,8 +28,10 @@ from raftq_cluster.core.machine import Machine
 _log: Final = logging.getLogger(__name__)
 
 SEND_S: Final = 0.1  # the shortest interval at which this node sends its hash
-SEND_IDLE_S: Final = 1.0  # the interval while no entries are applied
-# How long an inquiry waits for missing responses, and the shortest time between the starts of two inquiries.
+# While no entries are applied, this node resends its hash at this interval.
+SEND_IDLE_S: Final = 1.0
+# When hashes differ, a node asks all members for theirs (an inquiry). It waits this long for their replies, and starts
+# at most one inquiry in this time.
 INQUIRY_S: Final = 1.0
 # How long an inquiry waits for a voter that is connected but has not replied. It is worth waiting longer: without a
 # majority the leader's hash wins, so a healthy node would stop if the leader has diverged.
@@ -64,7 +66,8 @@ class HashCheck:
         self.verified: dict[str, int] = {}  # member id -> last index at which its hash matched
         self._sent_index = 0
         self._sent_s = -float("inf")
-        # By member id: received hashes and requested log indexes that wait until their entry is applied here.
+        # Hashes and hash requests for entries that this node has not applied yet, by sender. They are handled once the
+        # entry is applied.
         self._pending_hashes: dict[str, AppliedHash] = {}
         self._pending_requests: dict[str, int] = {}
         self._inquiry: _Inquiry | None = None
@@ -78,7 +81,10 @@ class HashCheck:
         return max(self.verified.values(), default=0)
 
     def verified_of(self, node: str) -> int:
-        """Return the last index at which a member's hash matched ours; for this node, the highest of any member."""
+        """Return the last log index at which the hash of ``node`` matched ours.
+
+        If ``node`` is this node, return the highest index at which any other member's hash matched.
+        """
         return self.verified_index if node == self._me else self.verified.get(node, 0)
 
     def applied(self) -> None:
@@ -166,9 +172,13 @@ class HashCheck:
             self._engine.send(peer, AppliedHash(index, chain))
 
     def _decide(self, inquiry: _Inquiry, *, is_final: bool) -> None:
-        """Decide the inquiry, and stop this node if it has diverged. With ``is_final``, await no more responses."""
+        """Compare the hashes collected in ``inquiry``, and stop this node if its own hash is the wrong one.
+
+        With ``is_final``, decide without waiting for the members that have not replied.
+        """
         if self._applier.machine is not inquiry.machine:
-            self._inquiry = None  # an installed snapshot has replaced the state in question
+            # A snapshot has replaced the state that was hashed, so abandon the comparison.
+            self._inquiry = None
             return
         consensus = self._engine.consensus
         voters = consensus.voters

@@ -42,7 +42,7 @@ class PeerPositions:
         self.changes = 0  # counts the changes, so that the caller knows when to save ``known``
 
     def note(self, data_dir_id: str, position: LogPosition) -> None:
-        """Record a position that a member has reported, if it is higher than the known one and has a directory id."""
+        """Record a member's log position if it is higher than the stored one. Ignore an empty directory id."""
         known_position = self.known.get(data_dir_id)
         if data_dir_id and (known_position is None or position > known_position):
             self.known[data_dir_id] = position
@@ -58,7 +58,8 @@ class PeerPositions:
     def check_rollback(self, node_id: str, data_dir_id: str, end: LogPosition | None) -> str:
         """Return an error message if ``end`` is behind the position that this directory once reported, otherwise "".
 
-        ``end`` is the node's current term and last log index, or None if it sent none, so that nothing can be compared.
+        ``end`` is the node's current term and last log index. It is None if the node did not send them; the check then
+        passes.
         """
         reported = self.known.get(data_dir_id)
         if reported is None or end is None or end >= reported:

@@ -50,16 +50,18 @@ class ConfigLog:
         self._max_format = max_format
         self.log_format = log_format
         """The format in which the next entry is written."""
-        # Two histories, oldest first and never empty. The last item is current; a truncation can uncover earlier ones.
+        # The histories of log formats and of member lists, oldest first and never empty. The last item of each is
+        # current. Earlier items become current again if the log is truncated.
         self._formats = [_FormatSwitch(log.memory.base_index, log_format)]
         self._lists = [Configuration.of(base, log.memory.base_index)]
         for index in range(log.memory.base_index + 1, log.memory.last_index + 1):
-            kind = log.memory.kind_at(index)  # recovery has pinned these two kinds in memory
+            # CONFIG and FORMAT entries are always kept in memory, so reading them needs no disk access.
+            kind = log.memory.kind_at(index)
             if kind == CONFIG:
                 self._note_members(index, log.memory.entry(index)[1])
             elif kind == FORMAT:
                 self._note_format(index, self._check_format(log.memory.entry(index)[1]))
-        # The rest of ``Log`` is passed through: these three, and the properties at the end of the class.
+        # These attributes delegate to the wrapped log, as do the properties at the end of the class.
         self.memory = log.memory
         self.set_vote = log.set_vote
         self.reserve = log.reserve
@@ -71,7 +73,7 @@ class ConfigLog:
 
     @property
     def config_index(self) -> int:
-        """The log index of the current member list; at or below the log's base if the list is from the snapshot."""
+        """The log index of the current member list; at most the snapshot's index if it came from there."""
         return self._lists[-1].log_index
 
     @property
@@ -122,7 +124,7 @@ class ConfigLog:
             self._on_change()
 
     def reset(self, index: int, members: tuple[Member, ...], log_format: int) -> None:
-        """Adopt the member list and format of a snapshot at ``index``. Those of later entries in the log are kept.
+        """Adopt the member list and format of a snapshot at ``index``, but keep changes logged after it.
 
         This does not change the wrapped log. If the snapshot replaces that log, the caller must have emptied it.
         """

@@ -21,7 +21,8 @@ MAX_VOTERS: Final = 7
 class ChangeRefused(NamedTuple):
     """Why a membership change is not allowed. ``code`` is one of ``raftq.wire.codes``.
 
-    A refusal with the code ``unavailable`` can always be retried. ``is_retryable`` marks other refusals that can.
+    If ``code`` is ``unavailable``, the change can always be retried. With any other code, it can be retried only if
+    ``is_retryable`` is set.
     """
 
     code: str
@@ -178,7 +179,10 @@ _CHANGES: Final[dict[type, Callable[..., Members | ChangeRefused]]] = {
 
 
 def check_change(current: Members, proposed: Members, view: ClusterView) -> ChangeRefused | None:
-    """Return why ``proposed`` must not replace ``current`` now, or None if it may. They must differ."""
+    """Return why the member list cannot change from ``current`` to ``proposed`` now; None if it can.
+
+    The two lists must differ.
+    """
     for rule in _RULES:
         refusal = rule(current, proposed, view)
         if refusal is not None:

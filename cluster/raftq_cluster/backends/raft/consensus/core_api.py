@@ -79,7 +79,7 @@ class CoreCallbacks(Protocol):
         ...
 
     def grant_vote(self, candidate: str, term: int) -> None:
-        """Grant a vote. It must not be sent before it is on disk; otherwise the node could vote twice after a crash."""
+        """Grant a vote, but send it only once it is on disk, so that a crash cannot lead to a second vote."""
         ...
 
 

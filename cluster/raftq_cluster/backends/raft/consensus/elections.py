@@ -48,8 +48,8 @@ MAX_LEADER_LOSS_DELAY_S: Final = 0.12
 # because a pre-vote changes no state. By then the other voters may also have noticed that the leader is gone.
 MIN_PRE_VOTE_RETRY_S: Final = 0.1
 MAX_PRE_VOTE_RETRY_S: Final = 0.25
-# A node waits for the votes of others this many times as long as its own vote took to reach the disk. A voter may have
-# to finish another sync before it can store its vote.
+# A node measures how long its own vote took to reach the disk, and waits this many times as long for the other votes.
+# The margin allows for a voter that must finish another sync first.
 VOTE_WAIT_FACTOR: Final = 3
 # The longest wait for votes, so that a disk that has stalled for minutes does not delay the next election by minutes.
 MAX_VOTE_WAIT_S: Final = 15.0
@@ -79,13 +79,18 @@ class Elections:
         self._voters: frozenset[str] = frozenset()
         self._pre_vote_term = 0  # the term for which pre-votes were requested
         self._pre_votes: set[str] = set()
-        self._yielded_term = 0  # the last term in which this node let a rival go first
+        # The last term in which this node postponed its own campaign in favour of another candidate.
+        self._yielded_term = 0
         self._vote_term = 0  # the term in which this node last campaigned
         self._votes: set[str] = set()
-        self._transfer_term = 0  # the leader of this term has asked us to take over
-        self._forced_term = 0  # the term of the election that such a takeover started
+        # The term whose leader has asked this node to take over the leadership; 0 if none has.
+        self._transfer_term = 0
+        # The term of the election that this node started for a leadership transfer; otherwise 0.
+        self._forced_term = 0
         self._voted_s = 0.0  # when this node last voted, for itself or for another node
-        self._vote_wait = (0, 0.0)  # the term of that vote, and until when to await the other votes
+        # (Term of this node's last vote, deadline). Until the deadline, the election in that term counts as still
+        # running.
+        self._vote_wait = (0, 0.0)
         # Messages that wait until the vote is on disk: (peer, message, term in which the message is valid).
         self.unsent: list[tuple[str, Message, int]] = []
         self.count = 0  # how many elections this node has started
@@ -127,7 +132,8 @@ class Elections:
         if core.leader:  # the election is decided
             return False
         term, until_s = self._vote_wait
-        # ``unsent`` covers the moment between the end of the sync and ``send_queued``, which starts the wait.
+        # Queued messages also count as waiting: the vote has just reached the disk, and ``send_queued`` has not yet
+        # sent them and set the deadline.
         return bool(self.unsent) or (term == core.term and self._monotonic() < until_s)
 
     def _begin_election(self, term: int, *, is_forced: bool) -> None:
@@ -203,22 +209,29 @@ class Elections:
             self._pre_vote_term = 0
             self._retry_after(core, round_trips=2)
         if candidate_log_end < local_log_end and not is_leader_alive:
-            # This node's log is newer, so it is the better candidate.
+            # This node's log is newer than the candidate's, so this node should campaign soon itself.
             self._schedule_early_election(core)
 
     def _schedule_early_election(self, core: RaftCore, after_s: float = 0.0) -> None:
-        """Shorten the election timer to the delay used after losing a leader, unless it expires that soon anyway."""
+        """Make the election timer expire after ``after_s`` plus a short random delay.
+
+        Does nothing if the timer is due that soon anyway.
+        """
         if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S + after_s:
             core.set_election_timer(self.leader_loss_delay_s() + after_s)
 
     def on_vote_request(
         self, candidate: str, request: VoteRequest, core: RaftCore, *, is_leader_alive: bool
     ) -> None:
-        """Pass a vote request to the core. While a leader is alive, ignore it unless it is transferring leadership."""
+        """Pass a vote request to the core.
+
+        While a leader is alive, the request is ignored unless it is part of a leadership transfer.
+        """
         if is_leader_alive and not request.is_forced:
             return
         if core.role == CANDIDATE and request.term == core.term:
-            # Retry early in case the vote is split. This node cannot detect that, because a refused vote gets no reply.
+            # Two candidates in one term may split the vote, so schedule an early retry. This node cannot tell whether
+            # the vote really is split, because voters do not send refusals.
             self._schedule_early_election(core, after_s=2 * core.round_trip_s)
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 
@@ -234,7 +247,7 @@ class Elections:
         unsent, self.unsent = self.unsent, []
         now_s = self._monotonic()
         wait_s = min(VOTE_WAIT_FACTOR * (now_s - self._voted_s), MAX_VOTE_WAIT_S)
-        # Sort by peer to keep runs repeatable, because the core iterates over a set.
+        # PySyncObj queues the messages in the arbitrary order of a set. Sort them to keep runs repeatable.
         for peer, message, valid_term in sorted(unsent, key=itemgetter(0)):
             if valid_term == core.term:
                 self._send(peer, message)

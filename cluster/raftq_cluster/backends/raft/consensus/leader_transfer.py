@@ -14,8 +14,9 @@ from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
 # A transfer is aborted if it has not succeeded after this long, plus the allowance for slow disks.
 TRANSFER_S: Final = 1.0
-# The most entries that a voter may lack for an automatic transfer. A busy leader appends this many in some tenths of a
-# second. With a slower voter, the leader would stop appending repeatedly for transfers that time out.
+# An automatic transfer only picks a voter that lags by at most this many entries (a fraction of a second on a busy
+# leader). A transfer to a voter that is further behind would probably time out, and writes are blocked during each
+# attempt.
 MAX_TRANSFEREE_LAG: Final = 256
 
 
@@ -46,7 +47,10 @@ class LeaderTransfer:
     def begin_to_best(
         self, is_eligible: Callable[[str], bool] = always_eligible, max_lag: float = inf
     ) -> str:
-        """Transfer to the best voter within ``max_lag`` entries, if it is eligible. Return its id; "" if none."""
+        """Begin a leadership transfer to the best voter that lags by at most ``max_lag`` entries.
+
+        Returns the voter's id. Returns "" if no transfer was begun, as when ``is_eligible`` rejects the voter.
+        """
         if self.transferee or not self._consensus.is_leader:
             return ""
         transferee = self._consensus.best_transferee(max_lag)

@@ -18,12 +18,13 @@ class LostCommitsError(Exception):
 
 
 class AppendCheck(NamedTuple):
-    """The result of comparing an AppendEntries message with the log. They match if ``next`` is 0."""
+    """The result of comparing an AppendEntries message with the log. ``next`` is 0 if the two match."""
 
     verified: int  # the log matches the leader's up to this index once ``rows`` are appended
     next: int  # on a mismatch, the index from which the leader should retry; otherwise 0
     prev_index: int = 0  # the index of the entry before ``rows``
-    rows: tuple[LogRow, ...] = ()  # the entries to append; the first is new or in conflict
+    # The entries to append. The first of them is missing from the log or conflicts with it.
+    rows: tuple[LogRow, ...] = ()
 
 
 def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCheck:
@@ -60,10 +61,13 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
 
 
 def _check_committed(log: MemoryLog, index: int, append: AppendEntries) -> None:
-    """Compare the terms of a committed entry. If they are equal, so are all entries up to there (Raft, 5.3)."""
+    """Raise ``LostCommitsError`` if the leader has a different term for the committed entry ``index``.
+
+    One comparison is enough: if the terms are equal, so are all earlier entries (Raft, 5.3).
+    """
     offset = index - append.prev_index
     term = append.rows[offset - 1][0] if offset else append.prev_term
-    # For a compacted entry, the term of the log's base is only an upper bound.
+    # The term of a compacted entry is unknown, so only check that ``term`` is at most ``base_term``.
     if term > log.base_term if index < log.base_index else term != log.term_at(index):
         raise LostCommitsError(
             f"the leader of term {append.term} lacks entry {index}, which this node has committed"

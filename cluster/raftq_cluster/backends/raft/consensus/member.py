@@ -80,10 +80,10 @@ class Consensus:
         # Leader state.
         self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
         self._is_heartbeat_due = False
-        # Asks the engine for another round; set by ``_on_ack`` and by the engine, which also clears it.
+        # Set when a received message leaves work for the engine's next round. The engine clears it.
         self.needs_round = False
-        # As a follower of the leader of ``_following_term``. An entry is first verified to match that leader's log,
-        # then reaches the disk, and only then is acked. So ``_acked <= _verified``.
+        # Follower state for the leader of ``_following_term``. An entry is first checked against the leader's log, then
+        # synced, and only then acknowledged. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
         self._following_term = 0
         self._verified = 0  # the log matches the leader's up to this index
@@ -92,7 +92,7 @@ class Consensus:
         # Whether to send an ack once all entries are on disk, even if the match index is unchanged.
         self._is_ack_owed = False
         self._acked_read_round = 0  # the read round of the last HeartbeatAck
-        # The highest index that is committed and verified. ``core.commit_index`` follows it as the disk catches up.
+        # The highest committed index known to match the leader's log, even if it is not on disk here yet.
         self._verified_commit = 0
         self.handlers: Final = self._handler_table()
 
@@ -137,7 +137,7 @@ class Consensus:
 
     @property
     def needs_peer_acks(self) -> bool:
-        """Whether this leader needs a peer's acknowledgement to commit more, regardless of its own durable index."""
+        """Whether this node is a leader that cannot commit more until a peer acknowledges more entries."""
         is_leading_peers = bool(self.leading_term) and not self.is_alone
         return is_leading_peers and not self.replication.any_match_above(self.core.commit_index)
 
@@ -166,7 +166,8 @@ class Consensus:
 
     def keeps_own_entry(self, index: int, term: int) -> bool:
         """Return whether the entry that this node has appended at ``index``, as leader of ``term``, is still there."""
-        # Nothing replaces the entry while that term lasts. ``holds`` alone would miss it after a compaction.
+        # A leader's entry cannot be replaced during its own term. Test the term first, because ``holds`` is false for
+        # an entry that has been compacted.
         return term == self.core.term or self._log.memory.holds(index, term)
 
     def durable_position(self) -> tuple[int, int] | None:
@@ -203,7 +204,7 @@ class Consensus:
     def tick(self) -> None:
         """Advance the commit index, and run the core's timers (election, heartbeat, step-down) if one is due."""
         core = self.core
-        # More of the committed entries may be on disk by now.
+        # The commit index is capped at what is on disk, so raise it again in case a sync has finished.
         core.raise_commit(self._verified_commit)
         if self.leading_term and core.is_leader and core.commit_index < self._log.durable_index:
             self._advance_commit()
@@ -238,7 +239,7 @@ class Consensus:
         if term:
             self.replication.begin(self.peers(), self._connected.__contains__, self._monotonic())
             self._last_append = None
-            # Only the first leader of a new cluster has its no-op at index 1. That leader sets the log format.
+            # A leader whose initial no-op is at index 1 is the cluster's first, so it logs the format to use.
             if self.core.noop_index == 1 and self._new_log_format > self._log.log_format:
                 self.core.append(format_command(self._new_log_format))
         else:
@@ -264,7 +265,8 @@ class Consensus:
     def _send_as_leader(self) -> None:
         core = self.core
         reads = self.reads
-        # A new leader's commit index may be too low for a read until its no-op is committed (Raft thesis 6.4).
+        # Confirm no reads until this leader's initial no-op is committed. Before that, its commit index may be out of
+        # date (Raft thesis 6.4).
         if reads.is_waiting and core.commit_index >= core.noop_index:
             reads.begin_round(core.commit_index)
         self.replication.push(
@@ -278,7 +280,7 @@ class Consensus:
         self.confirm_reads()
 
     def confirm_reads(self) -> None:
-        """Confirm the read rounds that a majority of the voters has acknowledged."""
+        """Confirm the waiting reads whose ReadIndex round a majority of the voters has acknowledged."""
         if not self.reads.is_waiting:
             return
         rounds = [
@@ -302,7 +304,8 @@ class Consensus:
         is_all_on_disk = match == self._verified
         if match > self._acked or (self._is_ack_owed and is_all_on_disk):
             self._acked = match
-            self._is_ack_owed = not is_all_on_disk  # the rest is acknowledged after its sync
+            # If some entries are not on disk yet, send another acknowledgement after their sync.
+            self._is_ack_owed = not is_all_on_disk
             self._send(self.core.leader, AppendAck(append.term, append.epoch, append.round, match))
 
     # --- connections and members --------------------------------------------------------------
@@ -312,7 +315,7 @@ class Consensus:
         self.replication.on_up(peer)
 
     def on_down(self, peer: str, *, is_outbound: bool) -> None:
-        """Handle a lost connection. ``is_outbound`` is true for the outbound one, on which this node sends."""
+        """Handle a lost connection. ``is_outbound`` is true if this node can no longer send to the peer."""
         if is_outbound:
             self._connected.discard(peer)
             self.replication.on_down(peer)
@@ -330,7 +333,8 @@ class Consensus:
         elif peer == core.leader and peer in self._connected:
             self._leader_seen_s = self._monotonic()
             core.set_election_timer()
-            self._send(peer, HeartbeatAck(core.term, 0))  # 0 confirms no read
+            # Reply with ReadIndex round 0, so that the reply confirms no reads.
+            self._send(peer, HeartbeatAck(core.term, 0))
 
     def apply_configuration(self) -> None:
         """Pass the current member list on to the core, the elections and the replication."""
@@ -375,7 +379,8 @@ class Consensus:
         verified, retry_from, prev_index, rows = check_append(
             self._log.memory, core.commit_index, append
         )
-        # If the term is not on disk yet, or the disk is full, drop the rows: the next heartbeat finds the gap.
+        # Drop the rows if they need a truncation before the term is on disk, or if the disk is full. The leader resends
+        # them after its next heartbeat is rejected.
         if rows and not self._may_truncate(append.term, prev_index):
             rows, verified = (), 0
         elif rows:
@@ -395,7 +400,7 @@ class Consensus:
             core.receive_append(leader, append.term, prev_index, rows)
             core.set_election_timer(due_in_s)
         self.update_leadership()
-        # The leader's commit index counts only for entries that are known to be the leader's (Raft, figure 2).
+        # Commit only as far as this log is known to match the leader's (Raft, figure 2).
         self._verified_commit = max(self._verified_commit, min(append.commit, verified))
         core.raise_commit(self._verified_commit)
         self._reply_to_append(leader, append, verified, retry_from)
@@ -430,8 +435,8 @@ class Consensus:
     ) -> None:
         """Reject the append if ``retry_from`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
         self._verified = max(self._verified, verified)
-        # The AppendAck is delayed until the entries and the term are on disk. Without another reply meanwhile, the
-        # leader would consider this node unresponsive.
+        # An AppendAck must wait until the entries and the term are on disk. Meanwhile, answer heartbeats with a
+        # HeartbeatAck, so that the leader knows that this node is alive.
         awaits_disk = self._verified > self._log.durable_index or not self._log.vote_is_durable
         is_heartbeat = append.wants_ack and not append.rows
         if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):
@@ -454,7 +459,7 @@ class Consensus:
         self.core.heard_from(peer)
         progress = self.replication.of(peer)
         assert progress is not None
-        # Run a round if the reply may commit entries, open the window for unsent entries, or confirm reads.
+        # Wake the engine only if this reply may let it commit entries, send more entries, or confirm reads.
         is_for_commit = ack.match > self.core.commit_index
         if is_for_commit or progress.next <= self._log.memory.last_index or self.reads.is_waiting:
             self.needs_round = True

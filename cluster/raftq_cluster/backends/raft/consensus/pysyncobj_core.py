@@ -28,7 +28,7 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_overrides import (
 )
 from raftq_cluster.backends.raft.messages import LogRow
 
-# Each function reads or calls a private member of the library's object, which is its first argument.
+# Accessors for PySyncObj's private fields and methods. Each takes the ``SyncObj`` as its first argument.
 _last_response_time: Final[Callable[[Any], dict[Node, float]]] = attrgetter(
     FIELDS["last_response_time"]
 )
@@ -69,7 +69,7 @@ class RaftCore:
         """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
         self.last_applied = 0
         """The index of the last applied entry. ``Engine`` advances it; the core only stores it."""
-        # Copies of the library's fields, because a round reads them dozens of times (``scripts/bench text-1``).
+        # These cache PySyncObj's fields for speed, because the engine reads them dozens of times a round.
         self.role: str = FOLLOWER
         self.is_leader = False
         self.term = 0
@@ -121,8 +121,9 @@ class RaftCore:
 
         The first row must be new or in conflict, because all entries after ``prev_index`` are replaced.
         """
-        # Fast path: for a known leader the library would only restart the election timer, and take ten times as long.
-        # After ``receive_timeout_now`` it would not restart the timer, because that election must begin at once.
+        # Fast path: if the leader is already known, PySyncObj would only restart the election timer, so do that
+        # directly, which is ten times faster. The exception is a leadership transfer to this node: the timer must then
+        # stay expired, so that the election begins at once.
         if term == self.term and leader == self.leader and not _is_transferee(self._syncobj):
             self.set_election_timer()
         else:
@@ -170,7 +171,7 @@ class RaftCore:
         setattr(self._syncobj, FIELDS["leader"], None)
 
     def set_election_timer(self, delay_s: float | None = None) -> None:
-        """Restart the election timer, with ``delay_s`` or else with a new random timeout."""
+        """Restart the election timer with ``delay_s``. If that is None, use a new random timeout."""
         delay_s = self._election_timeout_s() if delay_s is None else delay_s
         setattr(self._syncobj, FIELDS["election_deadline"], self._monotonic() + delay_s)
 
@@ -201,7 +202,8 @@ class RaftCore:
     def restore_to(self, index: int) -> None:
         """Set the applied index and the commit index to ``index``, the last entry of a loaded snapshot."""
         self.last_applied = index
-        self.commit_index = index  # the snapshot is on disk, even if the log is not
+        # Unlike ``raise_commit``, ignore the log's durable index, because the snapshot itself is on disk.
+        self.commit_index = index
 
     # --- timers and state ---------------------------------------------------------------------
 

@@ -30,7 +30,8 @@ from raftq_cluster.backends.raft.consensus.library_check import LibraryFingerpri
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
 
 Node: TypeAlias = node.Node
-ROLES: Final = (FOLLOWER, CANDIDATE, LEADER)  # in the order of the library's numbers
+# Indexed by the number that PySyncObj uses for each Raft state.
+ROLES: Final = (FOLLOWER, CANDIDATE, LEADER)
 
 # All private names of the library that raftq uses, as our name -> the library's name. raftq replaces OVERRIDES, calls
 # METHODS, and reads or sets FIELDS.
@@ -65,7 +66,8 @@ FIELDS: Final = {
     "last_response_time": "_SyncObj__lastResponseTime",
     "transfer_in_progress": "_SyncObj__transferInProgress",
 }
-GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")  # replaced in pysyncobj.syncobj
+# The globals of the module ``pysyncobj.syncobj`` that raftq replaces.
+GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")
 
 _OBSERVED: Final = tuple(FIELDS[name] for name in ("state", "term", "leader", "noop_index"))
 _Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term): the library's form
@@ -88,7 +90,8 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         self._callbacks = callbacks
         self._log = log
         self._election_timeout_s = election_timeout_s
-        self._elected_term = 0  # the term of a won election whose vote is not on disk yet
+        # The term of an election that this node won before its own vote reached the disk; otherwise 0.
+        self._elected_term = 0
         to_callbacks = _CallbackTransport(callbacks)
         with _PatchedGlobals(_JournalAdapter(log)):
             super().__init__(Node(node_id), [], _conf(timing), transport=to_callbacks)
@@ -107,7 +110,10 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
 
     @property
     def commit_index(self) -> int:
-        """Report the whole log as committed, so that the library counts no commits. ``Consensus`` counts them."""
+        """Report the whole log as committed, which disables PySyncObj's own commit logic.
+
+        ``Consensus`` calculates the real commit index.
+        """
         return self._log.memory.last_index
 
     @commit_index.setter
@@ -115,24 +121,25 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         """Ignore the commit index that the library assigns."""
 
     def send_append_entries(self) -> None:
-        """Send no entries, because ``replication`` does. Only ask for a heartbeat, and set the timer for the next."""
+        """Request a heartbeat and schedule the next one. Entries are sent by ``replication`` instead."""
         due = syncobj.monotonicTime() + self.conf.appendEntriesPeriod
         setattr(self, FIELDS["next_append_time"], due)
         self._callbacks.heartbeat()
 
     def may_elect(self) -> bool:
-        """Replace the check for a connection that the library makes before it starts an election."""
+        """Return whether an election may start. Overrides PySyncObj's check for a connected peer."""
         return not self._awaits_durable_vote() and self._callbacks.may_elect()
 
     def on_become_leader(self) -> None:
         """Become the leader after an election. If the vote is not on disk yet, leave that to ``finish_election``."""
         if not self._log.vote_is_durable:
-            # A leader whose vote is lost in a power cut could be the leader of the same term twice.
+            # Wait for the sync. If a power cut lost the vote, this node could lead the same term twice.
             self._elected_term = getattr(self, FIELDS["term"])
             return
         self._elected_term = 0
         try:
-            # Find a full disk now, because the library makes itself the leader before it appends its no-op.
+            # Reserve space for the no-op first. Otherwise PySyncObj would hit a full disk only after it has made this
+            # node the leader.
             self._log.reserve(len(_NOOP), entries=1)
         except StorageFullError:
             if not getattr(self, FIELDS["voters"]):
@@ -141,7 +148,7 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         _begin_leadership(self)
 
     def finish_election(self) -> None:
-        """Begin the deferred leadership, if this node is still a candidate in that term. Called after each sync."""
+        """Become the leader if this node has won an election but had to wait for its vote to be synced."""
         if self._awaits_durable_vote():
             self.on_become_leader()
 
@@ -164,16 +171,17 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         return self._election_timeout_s()
 
 
-# The library's original method.
+# PySyncObj's own implementation of ``on_become_leader``, which our override calls.
 _begin_leadership: Final = getattr(SyncObj, OVERRIDES["on_become_leader"])
 for _our_name, _library_name in OVERRIDES.items():
     setattr(PatchedSyncObj, _library_name, getattr(PatchedSyncObj, _our_name))
-# A data descriptor wins over the instance attribute that the library assigns.
+# Install our property under PySyncObj's private name for the commit index. A property takes precedence over an instance
+# attribute, so the library's assignments have no effect.
 setattr(PatchedSyncObj, FIELDS["commit_index"], PatchedSyncObj.commit_index)
 
 
 class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has no types
-    """Adapts raftq's log to the library's journal interface. Item 0 is the base of the log."""
+    """Adapts raftq's log to PySyncObj's journal interface. Item 0 stands for the last compacted entry."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -183,7 +191,10 @@ class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has 
         return self._memory.last_index - self._memory.base_index + 1
 
     def __getitem__(self, item: int) -> _Entry:
-        """Return the base (0) or the last entry (-1) without its command, which the library never reads."""
+        """Return the last compacted entry (``item`` 0) or the newest entry (``item`` -1).
+
+        The command is left empty, because PySyncObj never reads it.
+        """
         log = self._memory
         assert item in {0, -1}, item
         return (
@@ -198,7 +209,10 @@ class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has 
         return self._memory.base_index  # unused: ``PatchedSyncObj.commit_index`` discards it
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
-        """Store nothing: Raft does not need it, and a stored commit index could exceed the log after a power cut."""
+        """Do not store the commit index.
+
+        Raft does not need it on disk, and after a power cut it could point beyond the end of the log.
+        """
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802 - the library's
         self._log.set_vote(term, voted_for)
@@ -239,7 +253,10 @@ class _IdlePoller:
 
 
 class _ForbiddenSerializer:
-    """Replaces the library's snapshot serializer (faults D5, D7 and S7 in ``../DESIGN.md``). Any use of it raises."""
+    """Replaces PySyncObj's snapshot serializer, which must never run, so any use raises an error.
+
+    ``../DESIGN.md`` lists that serializer's faults as D5, D7 and S7.
+    """
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(f"the library's serializer was asked for {name}")

@@ -24,7 +24,8 @@ from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIn
 # A follower retries a request after this long, because it may have been lost or reached a former leader.
 RETRY_S: Final = 0.2
 MAX_READ_REQUESTS: Final = 10_000  # the most requests that a leader queues for its next round
-_THIS_NODE: Final = ""  # stands for the peer in the leader's own requests
+# Used in place of a peer id in the requests that the leader makes for its own reads.
+_THIS_NODE: Final = ""
 
 
 class _ReadRequest(NamedTuple):
@@ -50,7 +51,7 @@ class _ConfirmedReads(NamedTuple):
 
 
 class ReadIndex:
-    """The waiting reads of this node, and those that followers have asked about.
+    """Tracks the reads that await the leader's confirmation: local reads, and followers' requests.
 
     ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent.
     """
@@ -65,8 +66,10 @@ class ReadIndex:
         self._asked_s = 0.0  # when a request was last sent to a leader
         # Leader state.
         self.round = 0  # the last round begun in this leadership
-        self._requests: list[_ReadRequest] = []  # for the next round
-        self._rounds: list[_Round] = []  # not confirmed yet, oldest first
+        # The requests that the next confirmation round will cover.
+        self._requests: list[_ReadRequest] = []
+        # The rounds that a majority has not acknowledged yet, oldest first.
+        self._rounds: list[_Round] = []
 
     @property
     def is_waiting(self) -> bool:
@@ -79,7 +82,7 @@ class ReadIndex:
         return bool(self._applying)
 
     def number_from(self, start: int) -> None:
-        """Give the requests the numbers after ``start``. Call this before the first read."""
+        """Number this node's requests from ``start + 1`` on. Call this before the first read."""
         self._last_number = start
 
     def add(self, future: asyncio.Future[None]) -> None:
@@ -125,7 +128,10 @@ class ReadIndex:
         self._requeue_unconfirmed()
 
     def _requeue_unconfirmed(self) -> None:
-        """Requeue local reads whose request is in no open round, because it was sent to an earlier leader."""
+        """Requeue the local reads that were sent to an earlier leader, so that they are requested again.
+
+        Such reads are recognized by a request number that is in none of the unconfirmed rounds.
+        """
         open_numbers = {
             request.number
             for round_ in self._rounds
@@ -140,13 +146,13 @@ class ReadIndex:
     # --- at a follower ------------------------------------------------------------------------
 
     def ask(self, leader: str, now_s: float) -> None:
-        """Send the leader one request for all new reads. Repeat older ones ``RETRY_S`` after the last request.
+        """Send the leader one request for all new reads, or a retry after ``RETRY_S`` without a reply.
 
         A stream of new reads postpones that retry. This is harmless, because a reply also covers all earlier requests.
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            # The reads keep their old numbers, because the replies to those may only be slow.
+            # Retried reads keep their original request numbers, so that a late reply still confirms them.
             self._drop_cancelled()
             is_retry = bool(self._asked)
         self._new_reads = [future for future in self._new_reads if not future.done()]

@@ -22,8 +22,9 @@ from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
 # Limits of one AppendEntries message: as much as a follower can sync quickly. A single larger entry is sent alone.
 MAX_APPEND_BYTES: Final = 1 << 20
 MAX_APPEND_ENTRIES: Final = 64
-# Limits on the unacknowledged entries for one peer: enough for several round trips, and still cheap to resend. The
-# count of bytes is reset only when nothing is in flight, so a steady stream pauses once in each ``WINDOW_BYTES``.
+# Limits on the unacknowledged entries for one peer: enough for several round trips, and still cheap to resend. The byte
+# count is reset only when all entries are acknowledged. So under steady load, the leader pauses for acknowledgements
+# after every ``WINDOW_BYTES``.
 WINDOW_ENTRIES: Final = 1_024
 WINDOW_BYTES: Final = 8 << 20
 # The longest delay before a follower is told of a commit. The commit index normally travels with the next entries,
@@ -99,12 +100,14 @@ class Replication:
         self._send = send
         self._snapshots = snapshots
         self._peers: dict[str, Progress] = {}
-        self.notice_due_s = NEVER_S  # when a delayed commit notice must be sent
+        # The deadline for sending followers a new commit index that no append has carried yet.
+        self.notice_due_s = NEVER_S
 
     def begin(self, peers: Iterable[str], is_up: Callable[[str], bool], now_s: float) -> None:
         """Start replicating as a new leader. The leader's no-op entry must already be in the log."""
         self.end()
-        next_index = self._log.memory.last_index  # the no-op, which no follower has yet
+        # Start with the leader's no-op entry, which no follower has yet.
+        next_index = self._log.memory.last_index
         self._peers = {peer: Progress(next_index, now_s, is_up=is_up(peer)) for peer in peers}
 
     def end(self) -> None:
@@ -136,7 +139,8 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        # Use ``next`` if ``match`` is below the log's base, as it is right after a snapshot was delivered.
+        # Right after a snapshot was delivered, ``match`` still points into the compacted part of the log. Use ``next``
+        # for such a follower.
         needed = [
             progress.match + 1 if progress.match >= base else progress.next
             for progress in live
@@ -171,7 +175,10 @@ class Replication:
             progress.state = REPLICATE
 
     def on_reject(self, peer: str, epoch: int, next_index: int) -> None:
-        """Rewind after the peer has rejected an append. Only the first rejection of each epoch counts."""
+        """Go back to probing from ``next_index``, because the peer has rejected an append.
+
+        A rejection with an old ``epoch`` is ignored, because the leader has already gone back since that append.
+        """
         progress = self._peers[peer]
         if epoch == progress.epoch:
             progress.rewind(min(next_index, self._log.memory.last_index + 1))
@@ -217,14 +224,15 @@ class Replication:
                 continue
             self._send_entries(peer, progress, leader_state, is_heartbeat=is_heartbeat)
             if commit <= progress.sent_commit and round_ <= progress.sent_round:
-                continue  # the peer lacks nothing
+                # The peer has already been sent the current commit index and read round.
+                continue
             if must_send or is_notice_due or progress.awaited > progress.sent_commit:
                 self._send_append(peer, progress, leader_state, (), wants_ack=False)
             else:
                 is_notice_delayed = True
         if not is_notice_delayed:
             self.notice_due_s = NEVER_S
-        elif self.notice_due_s == NEVER_S:  # later commits do not postpone the notice
+        elif self.notice_due_s == NEVER_S:  # keep an earlier deadline, if one is set
             self.notice_due_s = now_s + NOTICE_S
 
     def _send_without_position(
@@ -261,7 +269,8 @@ class Replication:
     def _is_window_open(self, progress: Progress) -> bool:
         in_flight = progress.next - progress.match - 1
         if progress.state == PROBE:  # only one append with entries may be in flight
-            return progress.sent_bytes == 0  # ``rewind`` clears it, and no entry is empty
+            # ``sent_bytes`` is 0 until the probe is sent: ``rewind`` resets it, and entries are never empty.
+            return progress.sent_bytes == 0
         return in_flight < WINDOW_ENTRIES and progress.sent_bytes < WINDOW_BYTES
 
     def _send_append(
@@ -286,7 +295,10 @@ class Replication:
         return True
 
     def _next_batch(self, start: int) -> tuple[tuple[LogRow, ...], int]:
-        """Return the entries for one message, from ``start`` on, and their size. Empty if ``start`` is paged out."""
+        """Return the entries for one message, from index ``start`` on, and their size in bytes.
+
+        Returns no entries if entry ``start`` must first be read from disk.
+        """
         entries = self._log.memory.entries(start, start + MAX_APPEND_ENTRIES)
         size = 0
         for count, (_term, command) in enumerate(entries):

@@ -145,7 +145,8 @@ class ClusterAdmin:
             is_joining=is_joining,
         )
         await self._membership.add(learner, response.reads)
-        # Wait so that the notice below lists the new node. If that times out, the node refuses the notice.
+        # Wait until the local member list includes the new node, because the notice below carries that list. If the
+        # wait times out, the new node refuses the notice.
         await self._wait_until_listed(learner.id)
         engine = self._engine
         notice = AdmitNotice(
@@ -160,7 +161,7 @@ class ClusterAdmin:
         return learner.id
 
     async def _wait_until_listed(self, node_id: str) -> bool:
-        """Return whether this node's member list, which may lag behind the leader's, has the node within ``ASK_S``."""
+        """Wait up to ``ASK_S`` for ``node_id`` to appear in the local member list. Return whether it did."""
         return await self._wait_until(
             lambda: configuration.find(self._engine.members, node_id) is not None, ASK_S
         )
@@ -208,7 +209,10 @@ class ClusterAdmin:
         await self._remove(change.id, "remove")
 
     def _check_voter_limit(self, replacement: str, node_id: str) -> None:
-        """Raise if the voter limit is reached, because the new node is promoted before the old one leaves."""
+        """Raise ``RpcError`` if promoting ``replacement`` would exceed the voter limit.
+
+        The old node, ``node_id``, still counts, because it is removed only after the promotion.
+        """
         members = self._engine.members
         member = next((item for item in members if replacement in {item.id, item.peer}), None)
         if (member is None or not member.voter) and not configuration.can_add_voter(members):

@@ -76,7 +76,8 @@ class BootstrapResult(NamedTuple):
 
     cluster_id: str
     members: Members
-    first_index: int  # the log index of that list; 0 for the list that formed the cluster
+    # The log index of ``members``; 0 if these are the cluster's founding members.
+    first_index: int
 
 
 class NodeClient(Protocol):
@@ -137,10 +138,10 @@ class Bootstrap:
     async def _form(self, plan: InitialCluster) -> BootstrapResult:
         """Ask the nodes of the initial cluster until all have responded, or it turns out that the cluster exists."""
         addresses = plan.addresses
-        # If the list gives this node a different address, query that address as the other nodes do. Otherwise this node
-        # would form a cluster in which they cannot reach it.
+        # ``--initial-cluster`` may list this node under an address other than the one it advertises. If so, query the
+        # listed address too, to check that the other nodes can reach this node there.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
-        # Node id -> data_dir_id of the nodes that need not be asked. Only this node can be in it.
+        # The directory ids that are known without asking, by node id: at most this node's own.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
         while True:
             responses = await self._ask_all(
@@ -196,7 +197,8 @@ class Bootstrap:
         cluster = response.cluster_id
         is_member = configuration.find(decode_member_list(response.members), node_id) is not None
         if self._list_with_this_node(response) is not None:
-            if not is_member:  # it was in the first list, and has been removed since
+            # This node was in the responder's initial member list, but has been removed since.
+            if not is_member:
                 raise StartError(removed_message(node_id, cluster))
         elif is_member:  # the member with this node's id had another data directory
             raise StartError(replaced_data_message(node_id, cluster))
@@ -207,7 +209,7 @@ class Bootstrap:
             )
 
     def _list_with_this_node(self, response: FormedNode) -> BootstrapResult | None:
-        """Return a member list of the response that has this node with this data directory; None if there is none.
+        """Return the member list in ``response`` that includes this node and its data directory, or None.
 
         The list with which the responding node started is preferred to its current one. So a node that is slow to
         finish forming the cluster starts with the same list as the others, even if the members have changed since.

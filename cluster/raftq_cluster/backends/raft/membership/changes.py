@@ -36,7 +36,8 @@ _log: Final = logging.getLogger(__name__)
 # How long a change may wait for a leader, for the previous change and for its commit. It is less than the ten seconds
 # that the operator's command waits.
 CHANGE_S: Final = 7.0
-# The leader's time limit for another node's request. It is shorter, so that the reply reaches that node in time.
+# The leader's time limit for a change that another node has forwarded. It is shorter than ``CHANGE_S``, so that the
+# reply arrives before that node gives up.
 _FORWARDED_CHANGE_S: Final = CHANGE_S / 2
 # How long this node waits to apply a new log format that the leader has confirmed.
 _APPLY_FORMAT_S: Final = CHANGE_S / 2
@@ -53,11 +54,12 @@ _BY_NAME: Final[dict[str, Callable[[str], Change]]] = {
 class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A change, as sent to the leader by the node that received the operator's command."""
 
-    # add, correct (a member's address), promote, remove, ban, unban, transfer (the leadership), upgrade (the log
-    # format)
+    # The kind of change: "add", "correct" (a member's address), "promote", "remove", "ban", "unban", "transfer" (the
+    # leadership) or "upgrade" (the log format).
     what: str
     id: str = ""  # the node that the change is about
-    peer: str = ""  # for "add" and "correct": its HOST:PORT
+    # The node's HOST:PORT. Only "add" and "correct" use it.
+    peer: str = ""
     data_dir_id: str = ""
     is_joining: bool = True  # for "add": promote the new member once it has caught up
     reads: int = FIRST  # for "add": the highest log format that the new member can read
@@ -273,7 +275,8 @@ class MembershipChanges:
         proposed = configuration.apply_change(current, change)
         if isinstance(proposed, ChangeRefused):
             return proposed
-        # A repeated change counts as done only if the first one is committed. Until then it is ``unavailable`` below.
+        # If the member list already has this change, report it as done, but only once it is committed. Until then,
+        # ``check_change`` below refuses it as ``unavailable``.
         if proposed == current and not self._is_uncommitted(change):
             return _AlreadyDone()
         refusal = configuration.check_change(current, proposed, self._cluster_view())

@@ -59,11 +59,13 @@ class PeerDiscovery:
         self._fail = fail
         self._on_peers_changed = on_peers_changed
         self._leaderless_s = 0  # seconds without a leader, since the last search began
-        self._is_leaderless = False  # at the last tick
+        # Whether no leader was known at the last tick.
+        self._is_leaderless = False
         self._task: asyncio.Task[None] | None = None  # the running search
-        # Addresses to search.
+        # The addresses from ``--join``, which each search asks in addition to the members.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
-        self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}  # by node id
+        # Hints are member addresses from sources other than the log, by node id.
+        self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}
         self._uses_hints = False  # whether hints override the log's addresses
         # The member lists that searches have found. Each is used only while it is newer than the last list in the log.
         self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
@@ -112,7 +114,8 @@ class PeerDiscovery:
                     self._record_newer_list(listed, is_committed=response.is_committed)
                     if not response.is_committed:
                         uncommitted_lists.append(listed)
-                if address in self._join_addresses:  # the response tells whose address this is
+                # ``--join`` gives no node ids, so remember which node has answered at this address.
+                if address in self._join_addresses:
                     self._hints[response.node_id] = address
             self._merge_uncommitted(uncommitted_lists)
             self._alternate_addresses()
@@ -124,7 +127,10 @@ class PeerDiscovery:
         return list(dict.fromkeys([*self.addresses(members).values(), *self._join_addresses]))
 
     def _alternate_addresses(self) -> None:
-        """Switch from the addresses in the log to the hints, or back, unless a leader has appeared meanwhile."""
+        """Toggle between the members' addresses in the log and those learned elsewhere (``_hints``).
+
+        Either set may be out of date, so both are tried in turn until a leader is found.
+        """
         if self._hints and self._is_leaderless:
             self._uses_hints = not self._uses_hints
             self._on_peers_changed()
@@ -141,7 +147,7 @@ class PeerDiscovery:
         return None
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
-        """Take hints from a member list that is newer than the one in the log, and keep it if it is committed."""
+        """Remember the addresses in a member list that is newer than the log's. Keep the list if committed."""
         if is_committed and listed.log_index > self.committed_list.log_index:
             self.committed_list = listed
             self._on_peers_changed()

@@ -39,13 +39,14 @@ _ID_BITS: Final = 64
 
 
 class Survivor(NamedTuple):
-    """The state of the last node. It includes every entry of its log, committed or not."""
+    """The state of the node that survived its cluster, with all log entries applied, committed or not."""
 
     identity: NodeIdentity
     members: Members  # the last member list in the log, with this node and without banned ones
     term: int  # the term of the last log entry
     state: Applier
-    store: Store  # closed; the state refers to its value files
+    # The store is already closed. It is kept because ``state`` refers to its value files.
+    store: Store
 
     @property
     def others(self) -> Members:
@@ -121,7 +122,7 @@ def entries_to_replay(
 def write_new_cluster(
     files: Files, directory: Path, survivor: Survivor, random: Random
 ) -> NodeIdentity:
-    """Write the directory of a new cluster whose only member has this state and the same name. Blocks.
+    """Write a data directory for a new one-node cluster with the survivor's state and node id. Blocks.
 
     The identity is written last, so that a node cannot start on an unfinished directory. ``DataDir.open`` refuses
     such a directory, so delete it before you try again.
@@ -133,7 +134,7 @@ def write_new_cluster(
     data_dir_id = f"{random.getrandbits(_ID_BITS):016x}"
     peer = "" if old_member is None else old_member.peer
     member = Member(survivor.identity.node_id, peer, voter=True, data_dir_id=data_dir_id)
-    # Bans carry over. Only the state's list has them, not ``survivor.members``.
+    # Keep the bans in the new cluster. Read them from the state, because ``survivor.members`` omits them.
     banned = [row for row in survivor.state.members if row.is_banned]
     identity = NodeIdentity(
         cluster_id=f"{random.getrandbits(_ID_BITS):016x}",

@@ -82,7 +82,8 @@ class IdentitySetup:
         """Return the directory's identity. For a new directory, create and save a node id and a data_dir_id."""
         stored = self._data_dir.identity
         if stored is None:
-            # Log this, because with a mistyped path or a container without its volume all tasks seem to be gone.
+            # Tell the operator, because an unexpectedly new directory (a mistyped path, a missing volume) looks as if
+            # all tasks were lost.
             _log.info("the data directory %s is new: it holds no tasks", self._data_dir.path)
             # The name is random, so that a new directory never reuses the name of an earlier member.
             generated_id = f"n{self._random_hex(_NODE_ID_BITS)}"
@@ -114,7 +115,7 @@ class IdentitySetup:
 
 
 def initial_members_of(identity: NodeIdentity) -> tuple[Member, ...]:
-    """Return the member list with which the node started. An identity without a list stands for the node alone."""
+    """Return the member list with which the node started. If none is stored, the node is the only member."""
     if identity.first_members:
         return decode_members(identity.first_members)
     return (Member(identity.node_id, "", voter=True, data_dir_id=identity.data_dir_id),)

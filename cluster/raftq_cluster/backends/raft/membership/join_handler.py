@@ -42,7 +42,8 @@ class JoinHandler:
             return encode(self._describe_node())
         if isinstance(request, JoinRequest):
             return encode(await self._join(requester, request))
-        assert isinstance(request, AdmitNotice)  # only a node without a cluster accepts this
+        # Refuse the notice, because only a node that has no cluster yet can be admitted to one.
+        assert isinstance(request, AdmitNotice)
         return encode(
             JoinRefused(
                 why=f"node {self._identity.node_id} is a member of {self._identity.cluster_id}"

@@ -26,7 +26,7 @@ class _Message(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
 
 
 class IdentifyRequest(_Message, frozen=True, tag="who"):
-    """Which node are you? Members and new nodes respond."""
+    """Asks a node for its identity. Members reply with ``FormedNode``, new nodes with ``UnformedNode``."""
 
 
 class JoinRequest(_Message, frozen=True, tag="enter"):
@@ -56,7 +56,7 @@ class UnformedNode(_Message, frozen=True, tag="new"):
 
 
 class FormedNode(_Message, frozen=True, tag="formed"):
-    """I am a member of a cluster. Here are my current member list and the list with which I started."""
+    """The reply of a cluster member to ``IdentifyRequest``, with its current and initial member lists."""
 
     cluster_id: str
     node_id: str
@@ -69,7 +69,7 @@ class FormedNode(_Message, frozen=True, tag="formed"):
 
 
 class JoinAccepted(_Message, frozen=True, tag="entered"):
-    """You are a member. ``members`` is the member list, ``index`` that of its log entry."""
+    """Tells a joining node that it is now a member. ``index`` is the log index of the list ``members``."""
 
     cluster_id: str
     members: bytes

@@ -75,10 +75,11 @@ def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str)
 def check_plan(plan: Plan, node_id: str, members: Members) -> None:
     """Raise ``StartError`` if the plan names other nodes, but the stored ``members`` are only this node.
 
-    The node would ignore the flag and serve alone, while the operator believes that it is part of the other cluster.
+    Without this check, the node would ignore ``--join`` or ``--initial-cluster`` and serve alone, while the operator
+    believes that it has joined the other nodes.
 
-    Both flags together are allowed, because then all nodes can share their flags, as on Kubernetes. If this node is the
-    last one left, for example after ``force-new-cluster``, the others start empty and join it.
+    The check passes if both flags are given, so that all nodes can share one command line, as on Kubernetes. If this
+    node is the last one left, for example after ``force-new-cluster``, the others start empty and join it.
     """
     if any(member.id != node_id for member in members):
         return

@@ -4,8 +4,8 @@ A sink is the callback that gets the outcomes of a proposal. Only the node that 
 calls it. If a sink, or the listener for events or for claimable tasks, raises, the exception is logged and the applier
 continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
 
-The applier also remembers the applied hash at each recent entry. ``chain_at`` returns it, as a link of a hash chain.
-A digest is something else: a hash of the whole state, computed only on request.
+The applier also keeps a running hash of all applied entries, and ``chain_at`` returns its value at a recent index. This
+differs from the digest, which is a hash of the whole state and is computed only on request.
 """
 
 import logging
@@ -55,8 +55,9 @@ class Appended(NamedTuple):
 class Applier:
     """A state machine, and the position in the log up to which it has applied the entries.
 
-    ``index`` is the last applied entry of any kind, ``members`` the member list as of that entry. One number versions
-    both the log format and the rules, so ``machine.rules`` is also the format of the next entry.
+    ``index`` is the last applied entry of any kind, and ``members`` is the member list as of that entry.
+    ``machine.rules`` is the version of the state machine's behaviour. The same number selects the log format in which
+    the next entry is decoded.
     """
 
     def __init__(
@@ -74,16 +75,19 @@ class Applier:
         # changes.
         self.operations = 0
         self.cpu_s = 0.0  # CPU time spent applying entries, measured by the engine
-        self.cpu_time: Callable[[], float] = time.thread_time  # the node sets its own clock
-        self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
+        # The clock for measuring ``cpu_s``. The node replaces it with the clock from its environment.
+        self.cpu_time: Callable[[], float] = time.thread_time
+        # Set if applying an entry has raised. ``machine`` may then be half changed, and must not be used.
+        self.poison: PoisonEntryError | None = None
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
         self._chains_from = index  # the ring buffer has nothing for earlier entries
         self._record_chain()
-        # Two ways to get an entry's operations without decoding them again.
+        # To avoid decoding an entry, its operations are looked up in ``_appended`` or with ``_pop_proposal``.
         self._appended: dict[int, Appended] = {}  # entries that this node built, by log index
         self._pop_proposal: PopProposal = _no_proposal
-        self.call_sink: CallSink = call_sink  # the node replaces it to load values from disk
+        # Delivers outcomes to a caller. The node installs a version that first loads values from disk.
+        self.call_sink: CallSink = call_sink
         # Set by ``on_ready``, ``on_digest`` and ``on_events``.
         self._ready_listener: Callable[[Ready], None] | None = None
         self._digest_listener: Callable[[int], None] | None = None
@@ -96,11 +100,14 @@ class Applier:
         }
 
     def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
-        """Call ``listener`` after each entry of operations with the counts of newly claimable tasks, even if empty."""
+        """Register a listener for the counts of newly claimable tasks.
+
+        It is called after each entry that contains operations, even if no task became claimable.
+        """
         self._ready_listener = listener
 
     def on_events(self, listener: EventListener | None) -> None:
-        """Pass the events of each later entry to ``listener``, after the entry's sinks have been called."""
+        """Pass the events of each future entry to ``listener``, after the entry's outcomes are delivered."""
         self._event_listener = listener
         if listener is not None:
             listener.restart(self.index, self.machine.now_ms)
@@ -115,7 +122,10 @@ class Applier:
         self._digest_listener = listener
 
     def set_proposal_lookup(self, pop_proposal: PopProposal) -> None:
-        """Set the function that removes an applied proposal from the pending ones and returns it, or else None."""
+        """Set the function that removes and returns a pending proposal when its entry is applied.
+
+        The function returns None for a proposal that this node does not hold.
+        """
         self._pop_proposal = pop_proposal
 
     def note_appended(self, index: int, appended: Appended) -> None:
@@ -140,7 +150,7 @@ class Applier:
             _notify_ready(self._ready_listener, Claimable(self.machine))
 
     def apply(self, index: int, command: bytes) -> None:
-        """Apply the next committed entry and call its sinks.
+        """Apply the next committed entry and deliver its outcomes to the waiting callers.
 
         Raises:
             ApplyError: the entry is out of order, or cannot be read.
@@ -157,7 +167,8 @@ class Applier:
             handler(index, command)
         except CodecError as error:
             raise ApplyError(f"entry {index} cannot be read: {error}") from error
-        self._appended.pop(index, None)  # even if another leader has overwritten that entry
+        # Always drop the cached entry, even if another leader's entry was applied at this index.
+        self._appended.pop(index, None)
         self._record_chain()
 
     def chain_at(self, index: int) -> int | None:
@@ -172,10 +183,12 @@ class Applier:
     def _apply_noop(self, index: int, command: bytes) -> None:
         """Record a possible outage: a no-op follows an election or a stall, in which clients could not renew leases.
 
-        Unlike all other entries, a no-op is not hashed. That must stay so, or nodes of two versions would disagree.
+        Unlike all other entries, a no-op is not added to the applied hash. Do not change that, or nodes of different
+        versions would compute different hashes.
         """
         del index, command
-        self.machine.grace.interrupt()  # the next entry of operations starts a grace period
+        # Leases get a grace period, which starts at the next entry that contains operations.
+        self.machine.grace.interrupt()
 
     def _apply_config(self, index: int, command: bytes) -> None:
         self.members = log_entries.decode_members(command[1:])
@@ -190,7 +203,8 @@ class Applier:
         # Both lists have one item for each proposal of the entry. ``known`` has the ``Proposal`` if this node still
         # holds it, otherwise None. ``segments`` has the proposal's operations.
         appended = self._appended.get(index)
-        if appended is not None and appended.command is command:  # not overwritten since
+        # The identity test fails if another leader has overwritten the cached entry.
+        if appended is not None and appended.command is command:
             _, now_ms, seed, proposals = appended
             known = [self._pop_proposal(proposal.origin, proposal.data) for proposal in proposals]
             segments = [proposal.operations for proposal in proposals]
@@ -209,7 +223,7 @@ class Applier:
             self.poison = PoisonEntryError(index, error)
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
             raise self.poison from error
-        # Call the sinks before hashing the entry, because clients are waiting.
+        # Deliver the outcomes before hashing the entry, because clients are waiting for them.
         _call_sinks(self.call_sink, local, index, applied.outcomes)
         self.operations += max(sum(map(len, segments)), len(applied.events))
         try:
@@ -246,7 +260,7 @@ class Applier:
 def _call_sinks(
     call: CallSink, local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
-    """Call the sinks with their outcomes, waiting claims first, so that workers start sooner."""
+    """Pass each proposal its outcomes. Claims of waiting workers go first, so that work starts sooner."""
     for is_first in (True, False):
         for position, proposal in local.items():
             if proposal.responds_first == is_first:

@@ -47,8 +47,8 @@ _log: Final = logging.getLogger(__name__)
 
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
-# A proposal above this size can block a slow link long enough to cause an outage. That outage does not fail the
-# proposal, because its retry would block the link again.
+# A proposal above this size can block a slow link for so long that the node declares an outage. Outages normally fail
+# pending proposals. Such large ones are exempt, because a retry would block the link again.
 LARGE_BYTES: Final = 256 << 10
 _BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
@@ -72,7 +72,7 @@ class ProposalForwarding:
         # The proposals of this node's clients.
         self._local_proposals = LocalProposals(process)
         self._reconnected: set[str] = set()  # peers that may have missed forwarded proposals
-        # Used only while this node is the leader. ``update_leadership`` empties both when the leadership changes.
+        # Only the leader uses the next two fields. ``update_leadership`` empties them when the leader changes.
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
         # The term of ``queue`` and ``_forwarded_proposals``; 0 on a non-leader.
@@ -126,7 +126,7 @@ class ProposalForwarding:
                 self.queue.add(proposal)
 
     def _empty_queue(self) -> None:
-        """Empty the leader's queue. Proposals of this node's clients wait again; other nodes resend theirs."""
+        """Empty the leader's queue. Keep local proposals for the next leader; other nodes resend their own."""
         local = [proposal for proposal in self.queue.take_all() if not proposal.forwarded_by]
         self._local_proposals.take_back_unsent(local)
 
@@ -142,7 +142,8 @@ class ProposalForwarding:
         if not leader:
             return
         term = consensus.term
-        # Resend before sending anything new, because the leader ignores numbers below the highest that it has seen.
+        # Resend old proposals first. The leader treats any proposal numbered below the highest that it has seen as a
+        # duplicate.
         if leader in self._reconnected:
             self._reconnected.discard(leader)
             if not self._forward(leader, term, self._local_proposals.sent_in(term)):
@@ -176,7 +177,10 @@ class ProposalForwarding:
         return self._send(leader, ForwardProposals(term, self._local_proposals.process, rows))
 
     def note_applied(self, term: int) -> None:
-        """Requeue the proposals sent before ``term``, because an entry of that term has been applied."""
+        """Record that an entry of ``term`` was applied, and requeue proposals sent in earlier terms.
+
+        Those proposals can no longer be committed, so it is safe to send them again.
+        """
         self._local_proposals.requeue_before_term(term)
 
     def on_up(self, peer: str) -> None:
@@ -211,14 +215,15 @@ class ProposalForwarding:
     def _pop_proposal(self, origin: Origin, data: bytes) -> Proposal | None:
         """Remove and return the proposal with this origin, whose entry is being applied; None if it is unknown here."""
         process, number = origin
-        if number < 0:  # a waiting claim, see ``ClaimSharing``
+        # A negative number identifies a claim that waited for a task (see ``ClaimSharing``).
+        if number < 0:
             return self.claims.pop_applied(origin, data)
         if process == self._local_proposals.process:
             return self._local_proposals.take(number)
         return self._forwarded_proposals.take(origin)
 
     def reject(self, proposals: Iterable[Proposal], code: str, detail: str) -> None:
-        """Reject proposals that will never be logged: call their sinks, or notify the nodes that forwarded them.
+        """Reject proposals that will never be logged, and tell the local caller or the forwarding node.
 
         The outcome is ``NotDone`` for the code ``unavailable``, and a refusal for any other code.
         """

@@ -35,15 +35,16 @@ MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
 # single larger operation gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 1 << 20
-# The size limit of an operation: a little more than the largest request body. Such an operation is sent in one piece
-# only to another shard. It enters the log in parts (``backends/uploads``).
+# The size limit of an operation: a little more than the largest request body. An operation this large is only sent
+# whole when it is forwarded to another shard. For the log, ``backends/uploads`` splits it into parts.
 MAX_OPERATION_BYTES: Final = 70 << 20
-# The most bytes of a node's own proposals, waiting and sent together; also the limit of the leader's queue. This is a
-# last resort, because callers have their own limits.
+# Limits the total size of a node's pending proposals, and separately the size of the leader's queue. This is only a
+# safety net, because callers have their own limits.
 MAX_PENDING_BYTES: Final = 256 << 20
 # The most bytes of proposals in one message to the leader. A single larger proposal is sent alone.
 MAX_FORWARD_BYTES: Final = 1 << 20
-# How long a proposal may take from submission until it is applied. An outage (``readiness``) fails it sooner.
+# A proposal fails if it is not applied within this time. It fails sooner if the node finds that it cannot serve
+# requests (``readiness``).
 WAIT_S: Final = 5.0
 _MALFORMED: Final = Refused("invalid", "the operation has a value that cannot be stored")
 _TOO_LARGE: Final = Refused(
@@ -55,7 +56,7 @@ _TOO_LARGE: Final = Refused(
 
 
 class Proposal:
-    """Operations that go into one log entry together, and the sink that receives their outcomes."""
+    """Operations that go into one log entry together, and the callback (``sink``) for their outcomes."""
 
     __slots__ = (
         "data",
@@ -76,11 +77,12 @@ class Proposal:
         self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
-        self.responds_first = False  # set by ``ClaimSharing``, so that a worker starts sooner
+        # Whether to deliver the outcomes before others of the same entry. Set for waiting workers' claims.
+        self.responds_first = False
 
     @property
     def number(self) -> int:
-        """The number in ``origin``. Code that runs for every proposal unpacks ``origin`` instead, to save the call."""
+        """The proposal's serial number. Hot paths read it from ``origin`` directly, to save a call."""
         _, number = self.origin
         return number
 
@@ -88,7 +90,7 @@ class Proposal:
 def forwarded_proposal(
     node: str, origin: Origin, operations: Sequence[Operation], data: bytes
 ) -> Proposal:
-    """Return a proposal without a sink, because ``node`` responds to the client."""
+    """Return a proposal whose outcomes are discarded here, because ``node`` responds to the client."""
     proposal = Proposal(operations, data, discard_outcomes)
     proposal.forwarded_by = node
     proposal.origin = origin
@@ -103,7 +105,8 @@ def pack_proposals(operations: Sequence[Operation], index: int, sink: Sink) -> l
 
     If none of the operations can be logged, ``sink`` is called at once with their refusals and the log index ``index``.
     """
-    if len(operations) <= MAX_ENTRY_OPERATIONS:  # the usual case, without a ``JoiningSink``
+    # Fast path: all operations fit into one proposal, so no outcomes need to be merged.
+    if len(operations) <= MAX_ENTRY_OPERATIONS:
         data = _try_encode(operations)
         if data is not None and len(data) <= MAX_ENTRY_BYTES:
             return [Proposal(operations, data, sink)]
@@ -223,7 +226,8 @@ class LocalProposals:
         self.process = process
         self._last_number = 0
         self._waiting: deque[Proposal] = deque()
-        self._sent: dict[int, Proposal] = {}  # by the number in the origin
+        # The proposals that were sent to a leader, by their serial number.
+        self._sent: dict[int, Proposal] = {}
         self._bytes = 0  # the size of the waiting and the sent proposals together
 
     @property
@@ -245,7 +249,7 @@ class LocalProposals:
         return self._bytes >= MAX_PENDING_BYTES
 
     def add(self, proposal: Proposal, now_s: float) -> None:
-        """Assign an origin to a new proposal, and add it to the waiting ones."""
+        """Give a new proposal its id (``origin``), and queue it for sending to the leader."""
         self._last_number += 1
         proposal.origin = (self.process, self._last_number)
         proposal.submitted_s = now_s
@@ -259,7 +263,7 @@ class LocalProposals:
         overtake them.
         """
         taken: list[Proposal] = []
-        # The first sent proposal is the oldest, so it has the lowest term.
+        # Checking the first sent proposal is enough, because it is the oldest and so has the lowest term.
         if self._sent and next(iter(self._sent.values())).sent_term < term:
             return taken
         size = 0
@@ -288,7 +292,8 @@ class LocalProposals:
     def requeue_before_term(self, before_term: int) -> None:
         """Requeue the proposals that were sent before this term, because they can no longer be applied."""
         if not self._sent or next(iter(self._sent.values())).sent_term >= before_term:
-            return  # the oldest proposal has the lowest term
+            # Not even the oldest sent proposal is from an earlier term, so none needs requeuing.
+            return
         lost = [proposal for proposal in self._sent.values() if proposal.sent_term < before_term]
         self._requeue(lost)
 

@@ -36,30 +36,32 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # The most entries that are kept for a lagging follower, which also bounds memory use.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# Small operations replay slowly for their size. So a snapshot is also due when applying the entries since the last
-# snapshot took at least ``REPLAY_S``, and ``REPLAY_RATIO`` times as long as writing that snapshot
-# (``scripts/bench restart``). Both are CPU times, so a busy or suspended machine takes no extra snapshots.
+# A snapshot is also due when a restart would take long to replay the log. That is the case if applying the entries
+# since the last snapshot took at least ``REPLAY_S``, and at least ``REPLAY_RATIO`` times as long as writing that
+# snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes no extra snapshots.
 REPLAY_S: Final = 1.0
 REPLAY_RATIO: Final = 4
 # The assumed write speed, for estimating the cost of a snapshot that this process did not write itself.
 WRITE_BYTES_PER_S: Final = 100 << 20
-# A stopping node takes a snapshot if writing it is this much quicker than the replay that it saves.
+# A stopping node takes a snapshot only if that saves at least this much time, compared with replaying the log at the
+# next start.
 MIN_SAVED_S: Final = 0.5
-# A small state gets snapshots more often. A snapshot counts as cheap after ``MIN_CHEAP_OPERATIONS`` operations, plus
-# more in proportion to the number of tasks and idempotency keys and to their size in memory. It then costs a few
-# percent of the CPU time of these operations (``scripts/bench restart``).
+# A snapshot is also due once it costs only a few percent of the CPU time of the operations since the last one
+# (``scripts/bench restart``). The required number of operations is the sum of three parts: a minimum, a part for each
+# task and idempotency key, and a part for their size in memory.
 MIN_CHEAP_OPERATIONS: Final = 10_000
 CHEAP_OPERATIONS_PER_RECORD: Final = 4
 CHEAP_BYTES_PER_OPERATION: Final = 400
-# A snapshot that references values on disk is small, but takes as much CPU time as one that contains them. So the log
-# may grow to this multiple of the snapshot's size, but not beyond the size of those values.
+# A snapshot is normally due when the log outgrows the last snapshot. If task values are in separate files, the snapshot
+# is small but no cheaper to write. So the log may then grow to this multiple of the snapshot's size, capped at the
+# total size of those values.
 MAX_LOG_RATIO: Final = 8
 # A snapshot is due when it might free 1/RECLAIM_RATIO of the bytes in value files.
 RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
 CONSIDER_EVERY: Final = 8
-# Limits on one slice of a snapshot, so that a slice blocks the event loop for well under 5 ms.
+# A snapshot is written in slices of at most this size, so that it never blocks the event loop for anywhere near 5 ms.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 # A snapshot file is synced after this many bytes, because one large sync at the end would delay the syncs of the log.
@@ -70,10 +72,12 @@ RETRY_S: Final = 30.0
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
-# The disk space that each task reserves so that it can be finished, up to ``MAX_KEY_BYTES`` for all tasks. Finishing a
-# task adds two idempotency keys (claim and modify) to two snapshots, long before its value file can be deleted.
+# Each task reserves this much disk space, so that it can be finished on a full disk. Finishing a task uses space before
+# it frees any: it adds two idempotency keys (claim and modify), each stored in two snapshots. The total reserve is
+# capped at ``MAX_KEY_BYTES``.
 DRAIN_BYTES: Final = 400
-# Only snapshots with at least this estimated size calibrate later estimates. Smaller ones are not representative.
+# The real size of a snapshot is used to correct later size estimates, but only if its estimate was at least this large.
+# Smaller snapshots are not representative.
 MIN_CALIBRATION_BYTES: Final = 1 << 20
 
 
@@ -94,14 +98,17 @@ class CompactionLimits(NamedTuple):
     min_bytes_between: int = 32 << 20  # the minimum log size that triggers a snapshot
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
     bytes_kept: int = 8 << 20  # limit on the size of those entries
-    bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
-    # Unless the disk is nearly full, ``bytes_lagging`` is raised to this multiple of the state's size. If a follower
-    # receives a snapshot faster than clients write, the log grows by less than that, so the transfer never restarts.
+    # Replaces ``bytes_kept`` while a lagging follower still needs the entries.
+    bytes_lagging: int = 64 << 20
+    # Unless the disk is nearly full, a lagging follower may also hold back this multiple of the state's size in log
+    # entries. That leaves it time to receive a whole snapshot and still find the later entries in the log, provided
+    # that the transfer is faster than clients write.
     lagging_ratio: int = 2
-    # The minimum log size between two snapshots on a nearly full disk. A smaller log would not free a whole segment.
+    # On a nearly full disk, a snapshot is taken early, once the log has grown by this much. Compacting less would not
+    # free a whole segment file.
     min_early_bytes: int = 16 << 20
-    # New tasks are refused when less space is left for them. Below twice this value the disk is nearly full, so that
-    # an early snapshot can free space before any task is refused.
+    # New tasks are refused when the disk space available to them is below this value. Below twice this value, snapshots
+    # are taken early, to free space before any task is refused.
     min_disk_free_bytes: int = 64 << 20
 
 
@@ -133,29 +140,29 @@ class Compactor:
         self._in_thread = in_thread
         self._needed_from = needed_from
 
-        # The last snapshot, taken here or received from the leader.
+        # The ``_last_*`` fields describe the last snapshot, whether taken here or received from the leader.
         self._last_index = applier.index
         self._last_operations = applier.operations
         self._last_cpu_s = applier.cpu_s
         self._last_write_s = last_bytes / WRITE_BYTES_PER_S  # the CPU time for writing it
         self._last_bytes = last_bytes  # the size of its file
         self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
-        self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
+        self._last_estimate_bytes = sys.maxsize  # its size with values on disk; unknown at first
         # The size of the entries that the last snapshot covers and that are still in the log.
         log = store.wal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
-        self._estimate_factor = 1.0  # real size / estimated size; see ``MIN_CALIBRATION_BYTES``
+        self._estimate_factor = 1.0  # real / estimated size of an earlier snapshot
 
         # When the next snapshot may begin.
         self.next_index = self._last_index + CONSIDER_EVERY
         """Call :meth:`consider` once this entry is applied. A call for every entry would cost 5 % of the CPU time."""
         self.is_replaying = False
-        """True during the replay at startup. A long log then triggers no snapshot, which would delay the start."""
-        self._not_before_s = 0.0  # no snapshot begins earlier; set when one finds the disk full
-        self._is_disk_low = False  # as of the last ``tick``
-        self._is_disk_exhausted = False  # as of the last ``tick``: half of the reserve is used up
+        """True while the log is replayed at startup. Suppresses snapshots for a long log, to start sooner."""
+        self._not_before_s = 0.0  # earliest retry after a snapshot found the disk full
+        self._is_disk_low = False  # less than twice ``min_disk_free_bytes`` is left
+        self._is_disk_exhausted = False  # less than half of ``min_disk_free_bytes`` is left
         self._is_requested = False
-        self._awaited: asyncio.Future[Usage] | None = None  # see ``next_snapshot``
+        self._awaited: asyncio.Future[Usage] | None = None  # ``next_snapshot`` waits on this
         self._is_paused = False
         self._is_closing = False
 
@@ -175,11 +182,14 @@ class Compactor:
             self._task = asyncio.create_task(self._guard(self._take_snapshot), name="raft snapshot")
 
     def request_snapshot(self) -> None:
-        """Take a snapshot soon, if the state is newer than the last one."""
+        """Take a snapshot soon, if any entry has been applied since the last snapshot."""
         self._is_requested = True
 
     async def next_snapshot(self) -> Usage:
-        """Take a snapshot, even of an unchanged state, and return its use of the value files. One caller at a time."""
+        """Take a snapshot, and return how many bytes of each value file it references.
+
+        The snapshot is taken even if the state is unchanged. Calls must not overlap.
+        """
         self._awaited = asyncio.get_running_loop().create_future()
         self.consider()
         try:
@@ -219,7 +229,10 @@ class Compactor:
             self._trim_log(self._last_index, lowest=next_index + 1)
 
     def _is_kept_log_unneeded(self) -> bool:
-        """Return whether to trim the entries kept for a follower: it has caught up or left, or disk space is low."""
+        """Return whether to drop the old entries that were kept for a lagging follower.
+
+        They are dropped when the follower has caught up or left, or when disk space is low.
+        """
         if self._is_segment_needed_back(self._last_index):
             return True
         if self._kept_bytes <= max(self._limits.bytes_kept, self._bytes_lagging()):
@@ -242,7 +255,7 @@ class Compactor:
             self._store.inventory.note_deleted(numbers)
 
     async def pause(self) -> None:
-        """Take no snapshot until ``resume``. A running snapshot is aborted at its next slice."""
+        """Take no snapshot until ``resume``. Abort a running snapshot and wait for it to stop."""
         self._is_paused = True
         await self._wait_for_task()
 
@@ -269,7 +282,8 @@ class Compactor:
         try:
             async with asyncio.timeout(timeout_s):
                 if self._is_last_snapshot_useful(timeout_s):
-                    await self._wait_for_task()  # a running snapshot may cover enough of the log
+                    # Let a running snapshot finish first, because it may make another one unnecessary.
+                    await self._wait_for_task()
                 if self._is_last_snapshot_useful(timeout_s):
                     _log.info("taking a snapshot, so that the next start is quicker")
                     self.request_snapshot()
@@ -283,7 +297,7 @@ class Compactor:
             await asyncio.wait([self._task])
 
     async def close(self) -> None:
-        """Abort a running snapshot at its next slice, and wait for that. Idempotent."""
+        """Abort a running snapshot, and wait for it to stop. Idempotent."""
         self._is_closing = True
         if self._task is not None:
             await self._task
@@ -294,7 +308,8 @@ class Compactor:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
         is_wanted = is_wanted or self._is_replay_worth_saving()
-        # Freeing value files needs a snapshot even without new entries, because compacting them logs no entry.
+        # Only a snapshot can free value files, and compacting them adds no log entry. So this reason for a snapshot
+        # does not require ``is_new``.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
         is_due = is_due or (self._awaited is not None and not self._awaited.done())
         return is_due and not self._is_suspended and _now_s() >= self._not_before_s
@@ -319,7 +334,7 @@ class Compactor:
         return self._applier.cpu_s - self._last_cpu_s
 
     def _is_replay_worth_saving(self) -> bool:
-        """Return whether the log takes long to replay, or a snapshot is cheap."""
+        """Return whether to take a snapshot to speed up a restart: replay is slow, or a snapshot is cheap."""
         if self.is_replaying:
             return False
         is_slow = self._replay_s() >= max(REPLAY_S, REPLAY_RATIO * self._last_write_s)
@@ -345,7 +360,7 @@ class Compactor:
         return self._last_value_bytes - self._value_bytes() >= bound
 
     def _can_free_value_files(self) -> bool:
-        """Return whether so many values on disk were deleted that looking for unused files is worth a snapshot."""
+        """Return whether enough values on disk were deleted to justify a snapshot, which frees their files."""
         inventory = self._store.inventory
         applier = self._applier
         limits = self._limits
@@ -360,7 +375,8 @@ class Compactor:
 
     def _is_space_needed(self) -> bool:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
-        # A large snapshot is not written again for a log of less than an eighth of its size.
+        # Require the log to be at least an eighth of the snapshot's size, so that a large snapshot is not rewritten for
+        # little gain.
         min_bytes = max(self._limits.min_early_bytes, self._last_bytes // 8)
         if self._is_disk_low and self._log_bytes() >= min_bytes:
             return True
@@ -373,9 +389,9 @@ class Compactor:
         return end is not None and end <= index
 
     def _bytes_lagging(self) -> int:
-        """Return how many bytes of log a lagging follower may hold back, regardless of the state's size.
+        """Return how many bytes of old entries may be kept for a lagging follower, however small the state.
 
-        On a nearly full disk, they must fit into the reserve.
+        On a nearly full disk, the result is capped at a quarter of ``min_disk_free_bytes``.
         """
         limits = self._limits
         if self._is_disk_low:
@@ -387,7 +403,7 @@ class Compactor:
         return self._wal.memory.data_bytes - self._kept_bytes
 
     def _value_bytes(self) -> int:
-        """Return the size of the values that a snapshot would hold, because they are in memory."""
+        """Return the size of the task values in memory. A snapshot includes these, but not those on disk."""
         machine = self._applier.machine
         return machine.usage()[1] - machine.stored_bytes
 
@@ -400,8 +416,8 @@ class Compactor:
         """
         written_bytes = 0 if self._writer is None else self._writer.size
         unwritten_bytes = int(self._raw_estimate_bytes() * self._estimate_factor) - written_bytes
-        # New tasks are refused once the result is below ``min_disk_free_bytes``, so that much stays free anyway. The
-        # snapshot may use a quarter of it; the rest is for the log.
+        # ``min_disk_free_bytes`` always stays free of new tasks, and the snapshot may use a quarter of that space. So
+        # only what the snapshot needs beyond that quarter is subtracted.
         reserved_anyway_bytes = self._limits.min_disk_free_bytes // 4
         drain_bytes = min(len(self._applier.machine.tasks) * DRAIN_BYTES, MAX_KEY_BYTES)
         return disk_free_bytes - max(0, unwritten_bytes + drain_bytes - reserved_anyway_bytes)
@@ -441,7 +457,7 @@ class Compactor:
         # Delete obsolete files here too, because ``tick`` cannot do so while snapshots run back to back.
         await self._delete(self._wal.collect())
         applier = self._applier
-        # Never snapshot the partly changed state after a poison entry: a restart would load it and diverge.
+        # If applying an entry has raised, the state may be half changed. Do not save it for a restart to load.
         if applier.poison is not None:
             return
         started_s = _now_s()
@@ -513,7 +529,7 @@ class Compactor:
 
     def _records_per_slice(self) -> int:
         tasks = len(self._applier.machine.tasks)
-        # Both "+ 1" prevent a division by zero.
+        # Add 1 to the task count and to the average, so that neither division can be by zero.
         average_bytes = self._value_bytes() // (tasks + 1) + 1
         return max(1, min(SLICE_RECORDS, SLICE_BYTES // average_bytes))
 
@@ -529,7 +545,8 @@ class Compactor:
         """
         wal = self._wal
         limits = self._limits
-        # Keep more entries when snapshots are frequent, because the next leader may need them for an offline member.
+        # If snapshots are frequent, keep more entries. Otherwise the log would be too short for a briefly offline
+        # member to catch up from, should this node become the leader.
         if is_frequent:
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
         if self._is_segment_needed_back(index):

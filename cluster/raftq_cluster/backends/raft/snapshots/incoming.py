@@ -1,7 +1,7 @@
 """Store the values that follow the chunks of a leader's snapshot (see ``outgoing``) in this node's own value files.
 
-The leader's references only say how long each value is and which CRC it has. All are replaced by new ones, so a peer
-can never make a task refer to a place on this node's disk.
+The leader's value references are used only for each value's length and CRC. They are all replaced by local references,
+so a peer cannot make a task point to an arbitrary location on this node's disk.
 """
 
 from collections.abc import Generator
@@ -32,7 +32,10 @@ class IncomingValues:
         """The sizes of the files that have been written, by file number."""
 
     def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
-        """Check a chunk, receive the values after it, and return the chunk with this node's references.
+        """Check a snapshot chunk, and store the task values that follow it in the stream.
+
+        Yields the length of each value, and expects to be sent that many bytes. Returns the chunk with its references
+        changed to point to this node's value files.
 
         Raises:
             CodecError: a record is malformed, or a value is damaged.
@@ -43,8 +46,8 @@ class IncomingValues:
             wanted = references.in_records(records)
         except MALFORMED:
             wanted = []  # ``check_snapshot`` below raises a precise error
-        # A malformed record could make a later ``apply`` raise on this node only. A reference in any other place than
-        # the value of a task or chunk is malformed too.
+        # Validate the records now, because a malformed one could later crash this node's state machine. Legitimate
+        # value references are removed first, so any other reference fails the check.
         check_snapshot(
             references.replace_in_records(records, references.omit) if wanted else records
         )
@@ -74,7 +77,7 @@ class IncomingValues:
             self.sizes[batch.number] = batch.size
 
     def discard(self) -> None:
-        """Delete the files, because no snapshot will reference them."""
+        """Delete the value files written so far, because the snapshot has been abandoned."""
         if self.sizes:
             self._files.delete(self.sizes)
             self.sizes = {}

@@ -22,8 +22,8 @@ from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
-# How many bytes are buffered on each side of the last requested range. Seeking back further rereads the file from its
-# start, so this must exceed the sender's window.
+# The buffer keeps this many bytes before and after the range that was last requested. This must exceed the sender's
+# limit on unacknowledged bytes. Otherwise a resend would reread the file from its start.
 MARGIN_BYTES: Final = 2 << 20
 RETRY_S: Final = 2.0  # the delay after a value could not be read
 
@@ -52,14 +52,16 @@ class OutgoingSnapshot:
         self._file = file
         self._sources = sources
         self._on_ready = on_ready
-        self._hold: int | None = sources.values.inventory.take_hold()  # None once closed
+        # Keeps the value files from being deleted during the transfer; None after ``close``.
+        self._hold: int | None = sources.values.inventory.take_hold()
         self._task: asyncio.Task[None] | None = None
         self._retry_at_s = float("-inf")
         # The buffered bytes, the stream offset at which they start, and the offset up to which to read ahead.
         self._buffer = bytearray()
         self._start = 0
         self._wanted_end = 0
-        # What comes next: the rest of the current section from the offset ``_position`` on, then the other sections.
+        # The part of the stream that is not buffered yet. ``_pieces`` has raw bytes and value references, starting at
+        # stream offset ``_position``. It is refilled from ``_sections``.
         self._pieces: deque[bytes | Reference] = deque()
         self._position = 0
         self._sections = _read_sections(file, sources.formats)
@@ -87,7 +89,8 @@ class OutgoingSnapshot:
         if self._hold is not None:
             self._sources.values.inventory.release(self._hold)
             self._hold = None
-        if self._task is None:  # otherwise a thread may be reading the file
+        # If a read is running, its thread may be using the file, so ``_fill`` closes the file later.
+        if self._task is None:
             self._file.close()
 
     async def _fill(self) -> None:
@@ -105,7 +108,8 @@ class OutgoingSnapshot:
     async def _step(self) -> bool:
         """Read the next part of the stream, towards ``_wanted_end``. Return False if a value cannot be read."""
         pieces = self._pieces
-        if self._position > self._end:  # the follower has started over
+        # The follower has asked for earlier bytes again, so reread the file from its start.
+        if self._position > self._end:
             pieces.clear()
             self._position = 0
             self._sections = _read_sections(self._file, self._sources.formats)
@@ -118,7 +122,7 @@ class OutgoingSnapshot:
                 raise ValueError("it is shorter than its trailer says")
             return True
         loaded = await self._sources.values.read(self._next_references())
-        # ``read_at`` may have moved the buffer meanwhile.
+        # The loop compares the offsets again, because ``read_at`` may have moved the buffer during the await.
         is_first = True
         while pieces and self._position <= self._end:
             piece = pieces[0]
@@ -151,12 +155,12 @@ class OutgoingSnapshot:
         _log.error("the snapshot cannot be sent, because %s is unreadable", describe_value(id_))
         self._retry_at_s = asyncio.get_running_loop().time() + RETRY_S
         if not self._sources.values.is_current(id_, stored):
-            # The value is no longer in use, so a new snapshot will not need it.
+            # No task uses the unreadable value any more, so take a new snapshot, which will not need it.
             self._sources.request_snapshot()
 
 
 def _read_sections(file: SnapshotReader, formats: Formats) -> Iterator[list[bytes | Reference]]:
-    """Yield the sections of the file, each with the references in it. Blocks."""
+    """Yield each section of the snapshot file: its raw bytes, followed by its value references. Blocks."""
     _, log_format = decode_snapshot_meta(file.config)
     decode = formats[log_format].decode_local_chunk
     for raw, chunk in file.sections():

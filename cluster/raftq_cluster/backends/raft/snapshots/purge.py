@@ -53,17 +53,18 @@ class Purger:
         self._has_ticked.set()
 
     async def purge(self) -> None:
-        """See ``Backend.purge``."""
+        """Erase deleted data from the log, snapshots and value files. See ``Backend.purge``."""
         wal = self._store.wal
         inventory = self._store.inventory
-        # Wait for disk space. Otherwise the new segment could take the space of the snapshot that frees the old
-        # segment.
+        # Wait for enough disk space before starting a new log segment. Otherwise there might be none left for the
+        # snapshot, without which the old segments cannot be deleted.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
             segment = wal.begin_segment()
             last_index = wal.memory.last_index
             self._wake()
-            # Another leader may truncate the entries that are not committed yet.
+            # Wait until the old segments' entries are applied. ``min`` covers the case that a new leader truncates some
+            # of them.
             await self._until(lambda: self._applier.index >= min(last_index, wal.memory.last_index))
             files = await self._free_value_files(last_index)
             await self._until(lambda: self._discard_log(segment, last_index))
@@ -76,9 +77,12 @@ class Purger:
         await self._until(lambda: not files & inventory.garbage)
 
     async def _free_value_files(self, last_index: int) -> set[int]:
-        """Take a snapshot, and try to turn the files with deleted values into garbage. Return their numbers."""
+        """Try to make all value files that contain deleted values deletable, and return their numbers.
+
+        This takes snapshots, and moves the values that are still in use out of those files.
+        """
         inventory = self._store.inventory
-        # That file may contain a value that was deleted meanwhile.
+        # Wait for the value file that is being written, because it may already contain a deleted value.
         await self._spiller.finish_file()
         usage = await self._compactor.next_snapshot()
         partly_used = inventory.partly_used(usage)
@@ -96,9 +100,10 @@ class Purger:
         return partly_used | garbage
 
     def _next_batch(self, numbers: list[int]) -> set[int]:
-        """Return the first files whose copies fit on the disk.
+        """Return the longest prefix of the value files ``numbers`` that there is disk space to rewrite.
 
-        Return no files if the batch would be too small to be worth the snapshot that frees them.
+        Each batch costs one snapshot. So if there is space only for a partial batch that is smaller than a snapshot,
+        return no files.
         """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
         max_bytes = self._room_bytes // 2

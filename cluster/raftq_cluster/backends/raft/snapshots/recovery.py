@@ -86,7 +86,8 @@ def recover(
 
 
 def _write_first_snapshot(store: Store, members: tuple[Member, ...]) -> None:
-    # Always the oldest format, so that nodes of all versions begin alike. The first leader raises it in the log.
+    # Use the oldest log format, so that nodes of all versions write the same first snapshot. The first leader then logs
+    # an entry that upgrades the format.
     writer = store.snapshots.begin(0, 0, encode_snapshot_meta(members, FIRST))
     for records in Machine().snapshot():
         writer.write(encode_chunk(records))
@@ -96,7 +97,8 @@ def _write_first_snapshot(store: Store, members: tuple[Member, ...]) -> None:
 def _list_value_files(store: Store, usage: Usage) -> None:
     """Fill the inventory of value files.
 
-    Files that the snapshot does not reference become garbage, because the log still has their values.
+    Files that the snapshot does not reference are marked for deletion. That is safe, because replaying the log restores
+    any of their values that are still needed.
     """
     if missing := usage.bytes_by_file.keys() - usage.older_files:
         reason = "the file is gone, although the snapshot names values in it"
@@ -131,7 +133,7 @@ def read_records(
 def load_snapshot(
     reader: SnapshotReader, formats: Formats, usage: Usage, progress: StartProgress | None = None
 ) -> Applier:
-    """Return the state in a snapshot of this node, and add its references to ``usage``. Blocks."""
+    """Load the state from a local snapshot, and record in ``usage`` which value files it uses. Blocks."""
     members, log_format = read_snapshot_meta(reader.config, formats)
     with gc_paused():
         machine = restore(read_records(reader, formats[log_format], usage, progress), log_format)
@@ -153,7 +155,7 @@ def read_snapshot_meta(meta: bytes, formats: Formats) -> tuple[tuple[Member, ...
 
 
 def _pin_config_entries(store: Store) -> None:
-    """Keep the member lists and formats of the log in memory, because they take effect before they are applied."""
+    """Keep ``CONFIG`` and ``FORMAT`` entries in memory, because they are needed before they are applied."""
     log = store.wal.memory
     for index in range(log.first_index, log.last_index + 1):
         if log.kind_at(index) in {log_entries.CONFIG, log_entries.FORMAT}:

@@ -23,7 +23,8 @@ _log: Final = logging.getLogger(__name__)
 
 # The size of a chunk. Reading and sending one blocks the event loop for less than a millisecond.
 CHUNK_BYTES: Final = 256 << 10
-# The most unacknowledged bytes for one peer. Heartbeats queue behind them: for 80 ms at 100 Mbit/s.
+# The most unacknowledged snapshot bytes for one peer. The limit is small because heartbeats queue behind these bytes: a
+# full window delays them by 80 ms at 100 Mbit/s.
 WINDOW_BYTES: Final = 4 * CHUNK_BYTES
 RESEND_S: Final = 0.3  # the follower is probed after this long without progress
 # A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
@@ -40,10 +41,12 @@ class _Stream:
         self, reader: SnapshotReader | OutgoingSnapshot, file_bytes: int, now_s: float
     ) -> None:
         self.reader = reader
-        self.file_bytes = file_bytes  # without the values on disk
+        # The size of the snapshot file alone, without the values that are sent from value files.
+        self.file_bytes = file_bytes
         self.acked_offset = 0
         self.sent_offset = 0
-        self.probe_end = 0  # the offset after the last one-byte probe
+        # An idle transfer is probed by resending one byte. This is the offset after the last such byte.
+        self.probe_end = 0
         self.began_s = now_s
         self.last_activity_s = now_s  # when a chunk was last sent, or ``acked_offset`` last changed
         self.last_progress_s = now_s  # when ``acked_offset`` last changed
@@ -136,7 +139,8 @@ class SnapshotSender:
     def _begin(self, peer: str, term: int, file: SnapshotReader) -> _Stream:
         reader: SnapshotReader | OutgoingSnapshot = file
         if file.value_bytes:
-            # The callback looks the stream up, because a reference cycle would keep the buffer after the transfer.
+            # The callback looks the stream up instead of capturing it. Capturing would create a reference cycle, which
+            # would keep the buffer in memory after the transfer.
             reader = OutgoingSnapshot(
                 file, self._sources(), lambda: self._fill_window(peer, self._streams[peer], term)
             )
@@ -164,12 +168,14 @@ class SnapshotSender:
         if ack.offset == stream.acked_offset:
             return  # no progress; the next probe recovers from a lost chunk
         has_started_over = ack.offset < stream.acked_offset  # the peer has deleted its partial file
-        if has_started_over:  # its disk may be full, and a newer snapshot may be smaller
+        # The peer may have run out of disk space, so try a newer snapshot, which may be smaller.
+        if has_started_over:
             with suppress(StorageFullError):  # the process has no file descriptor left
                 if (newest := self._switch_to_newest(peer, stream, term)) is not stream:
                     self._fill_window(peer, newest, term)
                     return
-        # If the peer needed the byte of a probe, a chunk was lost. The peer drops all chunks that come after a gap.
+        # If the peer has advanced by exactly the one byte that was resent as a probe, the original chunk was lost. The
+        # peer has then dropped all later chunks too, so they must be resent.
         has_taken_probe = ack.offset == stream.probe_end
         if has_started_over or has_taken_probe:  # send everything after the offset again
             stream.sent_offset = ack.offset

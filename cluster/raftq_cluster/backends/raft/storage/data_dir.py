@@ -25,21 +25,22 @@ FORMAT: Final = 3
 """Format of the directory. Increment it when an older version could not read, or would misread, the new files."""
 IDENTITY_NAME: Final = "node.toml"
 LOCK_NAME: Final = "lock"
-# No node starts on a directory that contains one of these two reports.
+# A node writes one of these files when its data is found to be unusable, and refuses to start while the file exists.
 DIVERGED_REPORT_NAME: Final = "diverged.txt"
 OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
 MAX_IDENTITY_BYTES: Final = 64 << 10  # five times the size of the largest member list
 
 _TEMPORARY_NAME: Final = f"{IDENTITY_NAME}.new"
-# Names that a directory without an identity may contain. "cluster-secret" is stored here if the user has no home
-# directory.
+# A directory without an identity file counts as new only if it contains nothing but these names. "cluster-secret" is
+# stored in the data directory if the user has no home directory.
 _ALLOWED_WITHOUT_IDENTITY: Final = frozenset(
     {LOCK_NAME, _TEMPORARY_NAME, "lost+found", "cluster-secret"}
 )
 _ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _DATA_DIR_ID: Final = re.compile(r"[0-9a-f]{16}")
 _FORMAT_LINE: Final = re.compile(rb"^format = ([0-9]{1,9})$", re.MULTILINE)
-# Matches only the kinds of lines that ``_render`` writes, because arbitrary TOML could take very long to parse.
+# The identity file must match this before it is parsed, because arbitrary TOML could take very long to parse. It allows
+# only the kinds of lines that ``_render`` writes.
 _LINES: Final = re.compile(rb'(?:#[^\n]*\n|[a-z0-9_]{1,32} = (?:"[^"\n]*"|[0-9]{1,20})\n){1,64}')
 
 
@@ -97,7 +98,7 @@ class DataDir:
             CorruptError: the identity is damaged.
             StorageFailedError: the operating system refuses.
         """
-        # Check before locking too, so that no lock file is created in a foreign directory.
+        # Check the contents before locking, so that no lock file is left in a directory that is not raftq's.
         _check_names(files, path)
         files.make_directory(path)
         lock = files.lock(path / LOCK_NAME)
@@ -162,7 +163,7 @@ def _check_names(files: Files, path: Path) -> bool:
     names = files.names(path)
     if IDENTITY_NAME in names:
         return True
-    # The root of a new volume may have hidden names, such as .snapshot.
+    # Ignore hidden names, because even a new volume may have some, such as .snapshot.
     unknown_names = [
         name for name in names if name not in _ALLOWED_WITHOUT_IDENTITY and name[0] != "."
     ]
@@ -232,6 +233,7 @@ def _read_identity(files: Files, directory: Path) -> NodeIdentity:
         )
     except (ValueError, KeyError, TypeError) as error:
         raise CorruptError(path, 0, "the identity cannot be read") from error
-    if data != _render(identity):  # this also checks the field ``crc32``
+    # ``_render`` recomputes the ``crc32`` field, so this comparison also verifies the checksum.
+    if data != _render(identity):
         raise CorruptError(path, 0, "the identity is damaged")
     return identity

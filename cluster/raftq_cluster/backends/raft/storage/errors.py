@@ -63,7 +63,10 @@ class DivergedError(StorageError):
 
 
 class RolledBackDirError(StorageError):
-    """The directory is an older copy of itself, so the node must not start. ``path`` is the report about it."""
+    """The data directory was restored from an old copy, so the node must not start.
+
+    ``path`` is the report that explains this to the operator.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__(

@@ -243,7 +243,7 @@ class DiskFiles:
         try:
             if not path.exists():
                 self._make_with_parents(path)
-            # chmod fails on a Kubernetes volume, which belongs to root. Access is then up to root.
+            # Ignore a refused chmod. A Kubernetes volume belongs to root, so only root can set its permissions.
             with suppress(PermissionError):
                 path.chmod(DIRECTORY_MODE)
         except OSError as error:
@@ -301,7 +301,8 @@ class DiskFiles:
             stats = os.statvfs(path)
         except OSError as error:
             raise storage_error(error, path, "asking for free space") from error
-        # File systems without a fixed number of inodes report 0 free of 0, and CephFS reports -1 free.
+        # Report a full disk if inodes are running out. Skip the test on file systems without an inode limit, which
+        # report a total of 0, or -1 free (CephFS).
         if stats.f_files and 0 <= stats.f_favail < MIN_FREE_FILES:
             return 0
         return stats.f_bavail * stats.f_frsize

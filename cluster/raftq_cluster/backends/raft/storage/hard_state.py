@@ -49,7 +49,7 @@ class HardStateFile:
         self._durable = self._syncing = state
         self._take_write_number = take_write_number
         self.number = 0
-        """Write number (see ``store.Store``) of the last change; 0 if nothing has changed since the file was read."""
+        """The store-wide sequence number of the last change to the term or vote; 0 if there was none."""
         self.term = state.term
         """The current term, durable or not."""
         self.voted_for = state.voted_for
@@ -59,7 +59,7 @@ class HardStateFile:
     def create(
         cls, files: Files, directory: Path, identity: bytes, take_write_number: Callable[[], int]
     ) -> "HardStateFile":
-        """Create the file with term 0 and no vote. Both slots get it, because ``open`` needs both intact."""
+        """Create the file with term 0 and no vote. Both slots are written, because ``open`` checks both."""
         write_atomically(
             files, directory / HARD_STATE_NAME, _encode_slot(_State(1, 0, None), identity) * _SLOTS
         )
@@ -85,7 +85,9 @@ class HardStateFile:
         return cls(file, identity, state, take_write_number)
 
     def set(self, term: int, voted_for: str | None) -> int:
-        """Change the state in memory. Return the write number that must be durable before the node acts on it.
+        """Change the term and vote in memory, and return the sequence number of this write.
+
+        The node must not act on the change until ``Store.durable_number`` has reached that number.
 
         Raises:
             ValueError: the term decreases, or the name is longer than ``MAX_NAME_BYTES``.

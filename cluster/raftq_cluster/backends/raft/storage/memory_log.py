@@ -9,7 +9,7 @@ The data of an entry can be *paged out*: it is then only in its segment, and the
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-# The most bytes of paged-out entries that are read at once, unless a single entry is larger.
+# The size limit of one disk read that loads log entries back into memory. A single larger entry is still read whole.
 MAX_RUN_BYTES: Final = 1 << 20
 
 Entry: TypeAlias = tuple[int, bytes]
@@ -37,7 +37,7 @@ def _ignore_miss(_index: int) -> None:
 
 
 class MemoryLog:
-    """Consecutive entries after a base. Reading an index that is not held raises ``IndexError``."""
+    """The log entries after ``base_index``, the last compacted one. Other indexes raise ``IndexError``."""
 
     __slots__ = (
         "_entries",
@@ -55,7 +55,7 @@ class MemoryLog:
         self.base_index = 0
         self.base_term = 0
         self.last_index = 0
-        """Index of the last entry, or of the base if the log is empty."""
+        """Index of the last entry; equal to ``base_index`` if the log is empty."""
         self.data_bytes = 0
         """Sum of the sizes of the entries' data, in memory or paged out."""
         self.on_miss: Callable[[int], None] = _ignore_miss
@@ -72,15 +72,15 @@ class MemoryLog:
 
     @property
     def last_term(self) -> int:
-        """Term of the last entry, or of the base if the log is empty."""
+        """Term of the last entry. If the log is empty, the term of the last compacted entry."""
         return self._entries[-1][0] if self._entries else self.base_term
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether the log has an entry (or its base) with this index and term."""
+        """Return whether an entry in the log, or the last compacted entry, has this index and term."""
         return self.base_index <= index <= self.last_index and self.term_at(index) == term
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at ``index``, which may be the base."""
+        """Return the term of the entry at ``index``. This also works for the last compacted entry."""
         if index == self.base_index:
             return self.base_term
         return self._entries[self._position(index)][0]
@@ -93,7 +93,7 @@ class MemoryLog:
         return entry
 
     def request(self, index: int) -> bool:
-        """Return whether an entry is in memory. If it is paged out, call ``on_miss``."""
+        """Return whether an entry's data is in memory. If not, call ``on_miss`` to have it read from disk."""
         if isinstance(self._entries[self._position(index)][1], Paged):
             self.on_miss(index)
             return False
@@ -108,7 +108,8 @@ class MemoryLog:
     def entries(self, start: int, stop: int) -> list[Entry]:
         """Return the entries with ``start <= index < stop``. ``stop`` may be past the end of the log.
 
-        The result ends before the first entry that is paged out. If that is the entry ``start``, call ``on_miss``.
+        The result stops before the first entry whose data is only on disk. If that is entry ``start`` itself, the
+        result is empty and ``on_miss`` is called to have the entry loaded.
         """
         entries = self._slice(start, stop)
         for count, entry in enumerate(entries):
@@ -201,7 +202,7 @@ class MemoryLog:
 
 
 class SegmentInfo:
-    """A segment of the log. It has no entry above ``top_index``, which tells when the segment can be deleted."""
+    """A segment file of the log. It can be deleted once the entries up to ``top_index`` are compacted."""
 
     __slots__ = ("number", "top_index")
 
@@ -227,7 +228,10 @@ class SegmentedLog:
         return index
 
     def end_at(self, index: int, term: int) -> None:
-        """Truncate the log so that it ends with ``(index, term)``. If that is before the base, it becomes the base."""
+        """Truncate the log so that it ends with entry ``(index, term)``.
+
+        If that entry is already compacted, empty the log and continue after that entry.
+        """
         if index < self.log.base_index:
             self.log.reset(index, term)
         else:

@@ -39,7 +39,7 @@ SECTOR_BYTES: Final = 512
 MAX_ENTRY_BYTES: Final = 64 << 20
 """Size limit of an entry: far above what the service accepts, and far below the limit of a record's length field."""
 
-# The first three of ``_FIELDS``, which are the same in every MARK: magic, kind, body bytes.
+# Every MARK record has the same magic, kind and body size, so searching for these bytes finds MARKs.
 _MARK_START: Final = Struct("<3sBI").pack(MAGIC, MARK, MARK_BODY_BYTES)
 
 
@@ -109,8 +109,8 @@ def parse_header(data: bytes, seed: int) -> tuple[int, SegmentHeader] | None:
 def pack_record(kind: int, index: int, term: int, body: bytes, place: int) -> bytes:
     """Return the encoded header of a record. The caller writes ``body`` after it.
 
-    ``place`` is the segment's seed XOR the record's offset. It seeds the checksums, so that the record is valid only
-    there. ``index`` and ``term`` are unsigned 64-bit integers.
+    ``place`` is the initial value of the checksums: the segment's seed XOR the record's offset. A record copied to any
+    other position therefore fails its checksums. ``index`` and ``term`` are unsigned 64-bit integers.
     """
     fields = _FIELDS.pack(MAGIC, kind, len(body), index, term, zlib.crc32(body, place))
     return _CRC.pack(zlib.crc32(fields, place)) + fields

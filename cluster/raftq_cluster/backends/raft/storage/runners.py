@@ -39,7 +39,8 @@ _AIO_CALLS: Final = {
     ("Linux", "x86_64"): _AioCalls(206, 207, 208, 209),
     ("Linux", "aarch64"): _AioCalls(0, 1, 4, 2),
 }
-_EVENT: Final = (1).to_bytes(8, sys.byteorder)  # an eventfd is a counter of this size
+# The value 1 as an 8-byte integer, the unit in which an eventfd is written and read.
+_EVENT: Final = (1).to_bytes(8, sys.byteorder)
 _IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
 _IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
 _MAX_IN_FLIGHT: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
@@ -51,7 +52,7 @@ Done: TypeAlias = Callable[[Exception | None], None]
 
 
 class Runner(Protocol):
-    """Runs one job at a time. Submit the next only after ``done`` was called, because it could overtake this one."""
+    """Runs blocking jobs. Wait for a job's ``done`` before submitting another, or they may be reordered."""
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
         """Run ``job``, then call ``done`` on the owner's thread with the exception that it raised, or None.
@@ -127,7 +128,7 @@ class ThreadRunner:
         self._thread.join(self._join_timeout_s)
         if self._eventfd is not None:
             self._loop.remove_reader(self._eventfd)
-            # A thread that is blocked on the disk still needs the eventfd.
+            # If the join timed out, leave the eventfd open, because the thread will still write to it.
             if not self._thread.is_alive():
                 os.close(self._eventfd)
 

@@ -35,7 +35,10 @@ SEGMENT_BYTES: Final = 16 << 20
 _SUFFIX: Final = ".log"
 _DIGITS: Final = 16
 _SPARE_BYTES: Final = MARK_BYTES
-"""Space for one MARK at the end of each segment, so that the floor can be raised even on a full disk."""
+"""Space kept at the end of each segment for one MARK (bookkeeping) record.
+
+Old segments can be deleted only after a MARK declares them obsolete, which must work even on a full disk.
+"""
 
 
 def segment_name(number: int) -> str:
@@ -84,7 +87,8 @@ class ActiveSegment(NamedTuple):
     file: File
     end: Position  # end of the last record; all records before it are on disk
     size: int  # bytes reserved
-    marked: Position = Position(0, 0)  # the synced position stored in the latest MARK
+    # How far the log was synced according to the latest MARK (bookkeeping) record.
+    marked: Position = Position(0, 0)
     content_end: Position = Position(0, 0)  # end of the last record that is not a MARK
 
 
@@ -106,7 +110,8 @@ class SegmentWriter:
     # The active segment. ``_activate`` sets these at the start and at each roll.
     _file: File
     _number: int
-    _seed: int  # the initial value of its CRCs
+    # The initial value of the segment's CRCs.
+    _seed: int
     _written: int  # the offset at which the buffered batch will be written
     _end: int  # the offset after that batch, including its MARK
     _size: int  # the preallocated bytes
@@ -129,7 +134,8 @@ class SegmentWriter:
 
         # The buffered batch.
         self._in_batch = False  # whether a batch is open; ``_end`` then includes space for its MARK
-        self._parts: list[bytes] = []  # headers and bodies of its records; empty for a lone MARK
+        # The headers and bodies of the batch's records, without the MARK record that starts the batch.
+        self._parts: list[bytes] = []
         self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
         # The last write error. No record is accepted while it is set. A disk-full error is cleared when a write
         # succeeds; any other error is permanent.
@@ -139,15 +145,18 @@ class SegmentWriter:
         self._full_segments: list[File] = []  # oldest first; each stays open until it is synced
         self._is_directory_dirty = False
 
-        # How far the log is on disk, and whether a MARK says so yet (see ``mark``).
+        # How far the log is on disk. Each batch starts with a MARK record that stores this position.
         self.synced = active.end
         self._marked = active.marked  # the value of ``synced`` in the latest MARK
         self._content_end = active.content_end  # the end of the last written record, MARKs aside
 
-        self.commit_index = commit_index  # for the next MARK
-        self._marked_commit_index = commit_index  # in the latest MARK
+        # The commit index that the next MARK record will store.
+        self.commit_index = commit_index
+        # The commit index that the latest MARK record has stored.
+        self._marked_commit_index = commit_index
 
-        # A raised floor passes through three stages, so durable_floor <= _written_floor <= floor.
+        # The floor is the number of the oldest segment that the log still needs. A new floor is requested, then
+        # written, then synced, so durable_floor <= _written_floor <= floor.
         self.floor = floor  # requested by ``raise_floor``
         self._written_floor = floor  # in the latest MARK
         self.durable_floor = floor  # in the latest MARK that is synced
@@ -172,7 +181,7 @@ class SegmentWriter:
 
     @property
     def dirty(self) -> bool:
-        """Whether any record, or a raised floor, has not been synced yet."""
+        """Whether any record, or a change of the oldest needed segment (``floor``), is not synced yet."""
         has_unsynced_floor = self._written_floor != self.durable_floor
         return (
             (self._number, self._end) != self.synced
@@ -181,7 +190,10 @@ class SegmentWriter:
         )
 
     def _can_write_floor(self) -> bool:
-        """Return whether a raised floor is still unwritten and its MARK fits. That MARK may use the spare bytes."""
+        """Return whether ``floor`` has changed, and the MARK record that stores it fits into this segment.
+
+        Unlike other records, that MARK may use the ``_SPARE_BYTES`` at the end of the segment.
+        """
         return self.floor != self._written_floor and self._end + MARK_BYTES <= self._size
 
     def add(self, kind: int, index: int, term: int, body: bytes) -> None:
@@ -223,13 +235,15 @@ class SegmentWriter:
             self._end += MARK_BYTES
 
     def mark(self) -> None:
-        """Make the next ``flush`` write a MARK, if the latest one is outdated and another one fits.
+        """Make the next ``flush`` write a MARK, a record of how far the log is synced and committed.
+
+        Does nothing if the latest MARK is up to date, or if the segment has no space for another.
 
         Until a MARK covers synced records, recovery can mistake damage in them for a torn write.
         """
         has_unmarked_records = self._marked < self._content_end <= self.synced
-        # Record the commit index only once all entries are committed. Until then the log is slow rather than idle, and
-        # an extra sync would delay the pending entries.
+        # A new commit index justifies a MARK record only once all entries are committed. Before that, the extra sync
+        # would delay the uncommitted entries.
         last_index, _ = self._base()
         has_unmarked_commit = self._marked_commit_index < last_index == self.commit_index
         needs_mark = has_unmarked_records or has_unmarked_commit
@@ -260,8 +274,8 @@ class SegmentWriter:
         try:
             self._file.write(self._unwritten, self._written)
         except (StorageFullError, StorageFailedError) as error:
-            # The retry must write the same bytes at the same offset, because a sector with a mix of two versions would
-            # look like corruption.
+            # Keep ``_unwritten``, so that the retry writes the same bytes at the same offset. A sector that mixed two
+            # different attempts would look corrupt.
             self._write_error = error
             raise
         if self._parts:
@@ -291,7 +305,7 @@ class SegmentWriter:
         """Record that the files returned by ``begin_sync`` are synced, and close the full segments among them."""
         self.synced = self._syncing_end
         self.durable_floor = self._syncing_floor
-        # Segments that became full during the sync stay open for the next one.
+        # Close only the segments that were full when this sync began. Later ones need another sync.
         oldest_open_number = self._number - len(self._full_segments)
         synced_count = self.synced.segment - oldest_open_number
         for file in self._full_segments[:synced_count]:

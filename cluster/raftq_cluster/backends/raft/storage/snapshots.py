@@ -40,7 +40,7 @@ _TEMPORARY: Final = ".new"
 _HEADER: Final = Struct("<8sIIQQ")  # magic, version, config bytes, index, term
 _CRC: Final = Struct("<I")
 _FRAME: Final = Struct("<II")  # chunk bytes, CRC of the chunk
-# Magic, chunks, offset of the frame of zeros, value bytes, digest.
+# The trailer's fields: magic, chunk count, offset after the last chunk, total size of the referenced values, digest.
 _TRAILER: Final = Struct("<8sQQQ16s")
 _MAGIC: Final = b"RAFTQSNP"
 _END_MAGIC: Final = b"RAFTQEND"
@@ -70,7 +70,7 @@ def _pack_trailer(chunk_count: int, frames_end: int, value_bytes: int, digest: b
 
 
 def _check_header(header: bytes, crc: bytes, info: SnapshotInfo, path: Path) -> None:
-    """Check a header with its config. The CRC covers the magic."""
+    """Check a snapshot's header, which includes its metadata. The CRC also detects a wrong magic number."""
     _, version, _, index, term = _HEADER.unpack_from(header)
     if crc != _CRC.pack(zlib.crc32(header)) or SnapshotInfo(index, term) != info:
         raise CorruptError(path, 0, "the header is damaged")
@@ -118,7 +118,10 @@ class SnapshotWriter:
         self._chunk_count += 1
 
     def _append(self, data: bytes, digested: bytes) -> None:
-        """Write ``data``, and add ``digested`` to the digest. For a chunk, that is only its frame (size and CRC)."""
+        """Write ``data`` to the file, and add ``digested`` to the file's digest.
+
+        For a chunk, ``digested`` is only the chunk's size and CRC.
+        """
         self._file.write(data, self._offset)
         self._digest.update(digested)
         self._offset += len(data)
@@ -163,7 +166,8 @@ class SnapshotReader:
         self.config = header[_HEADER.size :]
         """The metadata that was passed to ``SnapshotStore.begin``."""
         self._header_digest = hashlib.blake2b(header, digest_size=16)
-        self._first_frame = len(header) + _CRC.size  # an offset, like ``_frames_end``
+        # The file offset at which the first chunk's size and CRC are stored.
+        self._first_frame = len(header) + _CRC.size
         self._chunk_count, self._frames_end, value_bytes, self._expected_digest = (
             self._read_trailer()
         )
@@ -220,7 +224,7 @@ class SnapshotReader:
         yield self._file.read(self.size - self._frames_end, self._frames_end), b""
 
     def _read_chunk(self, frame: bytes, offset: int) -> bytes:
-        """Return the chunk after the frame at ``offset``. A short frame or an impossible size counts as damage."""
+        """Read and check the chunk whose header, ``frame`` (size and CRC), is at ``offset``."""
         reason = "a chunk is damaged"
         if len(frame) != _FRAME.size:
             raise self._corrupt_error(offset, reason)
@@ -246,7 +250,7 @@ class SnapshotReader:
 
 
 class Attachments(Protocol):
-    """Stores the values that follow the chunks of a received snapshot. All methods may block."""
+    """Stores the task values that are sent after each chunk of a snapshot. All methods may block."""
 
     def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
         """Receive the values that follow a chunk, and return the chunk to store.
@@ -265,7 +269,7 @@ class Attachments(Protocol):
 
 
 class ReceivedSnapshot:
-    """A snapshot that arrives from another node: its file, with the values of each chunk after that chunk.
+    """A snapshot that is arriving from another node. Each chunk is followed by its tasks' values.
 
     ``write`` only buffers bytes, on the event loop. The other methods check and store them. They block, and may run in
     another thread: ``sync`` while more is written, then ``open`` and ``publish``. They raise ``CorruptError`` if the
@@ -288,7 +292,8 @@ class ReceivedSnapshot:
         self._buffer = bytearray()
         self._writer: SnapshotWriter | None = None  # set once the header is parsed
         self._is_complete = False
-        self._is_published = False  # the file has its final name, or may have it
+        # True once the file may have its final name. ``abort`` must then keep the value files.
+        self._is_published = False
         self._parser = self._parse()
         self._needed_bytes = next(self._parser)
 
@@ -364,11 +369,12 @@ class ReceivedSnapshot:
     def publish(self) -> None:
         """Sync the file and rename it to its final name. Write nothing afterwards."""
         writer = self._complete()
-        # Set this first, because after a disk failure the file may or may not be renamed.
+        # Set the flag first. Even after a disk error the file may have been renamed, so ``abort`` must not delete its
+        # values.
         self._is_published = True
         try:
             writer.publish()
-        except StorageFullError:  # only the renaming raises this
+        except StorageFullError:  # the rename failed, so the file has its temporary name
             self._is_published = False
             raise
 

@@ -38,7 +38,7 @@ VALUE_DIRECTORY: Final = "values"
 
 
 class SyncPlan(NamedTuple):
-    """The files and directories to sync, in this order, and the last write number that is durable afterwards."""
+    """The files and directories to sync, in order. Afterwards all writes up to ``number`` are durable."""
 
     number: int
     files: tuple[File, ...]  # never empty; the last is the active segment of the log
@@ -105,7 +105,7 @@ class Store:
         wal = WriteAheadLog.open(
             LogDirectory(files, directory / WAL_DIRECTORY, identity),
             take_write_number,
-            # If the node has had a term, a missing log means data loss.
+            # Only a new node (term 0) may create a log. On any other node, a missing log means data loss.
             may_create=hard_state.term == 0,
             segment_bytes=segment_bytes,
             paging=paging,
@@ -118,9 +118,10 @@ class Store:
         return store
 
     def _reconcile(self, directory: Path) -> None:
-        """Make the log continue the newest snapshot, by emptying it if it lacks the snapshot's last entry.
+        """Empty the log if it lacks the newest snapshot's last entry, so that it continues from there.
 
-        A crash while a leader's snapshot is installed leaves such a log. A gap between the two is corruption.
+        That happens after a crash during the install of a leader's snapshot. Raises ``CorruptError`` if entries are
+        missing between the snapshot and the start of the log.
         """
         wal = self.wal
         index = term = 0
@@ -139,7 +140,7 @@ class Store:
 
     @property
     def last_number(self) -> int:
-        """The write number of the last change to the log or the vote."""
+        """The sequence number of the last write to the log or the vote."""
         return max(self.wal.last_number, self.hard_state.number)
 
     @property
@@ -150,8 +151,9 @@ class Store:
     def note_committed(self, index: int) -> None:
         """Raise the commit index of the log, unless the current term is not on disk yet.
 
-        Otherwise the commit index could survive a power cut while the term is lost. The node would then follow a leader
-        of an earlier term, which may legitimately lack these entries (Raft, figure 8).
+        If the commit index were stored before the term, a power cut could keep the index and lose the term. The node
+        could then follow a leader of an earlier term, which may legitimately lack the committed entries (Raft, figure
+        8).
         """
         if self.durable_number >= self.hard_state.number:
             self.wal.note_committed(index)
@@ -265,7 +267,8 @@ class DurableLog:
             self._store.end_sync(plan)
             self.on_synced()
         else:
-            if not isinstance(error, StorageFailedError):  # the failed file is unknown
+            # The error does not say which file failed, so name the active log segment.
+            if not isinstance(error, StorageFailedError):
                 error = StorageFailedError(plan.files[-1].path, f"syncing failed: {error!r}")
             self._store.fail(error)
         done(error)

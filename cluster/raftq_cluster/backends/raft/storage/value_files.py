@@ -25,7 +25,8 @@ from raftq_cluster.backends.raft.storage.files import File, Files
 from raftq_cluster.backends.values.references import is_value_of
 from raftq_cluster.core.stored_value import Stored, start_of
 
-# A file ends with the value that reaches this size. Small files are freed sooner, and take less memory to write.
+# A value file takes no more values once it has reached this size. Small files can be deleted sooner, and take less
+# memory to write.
 MAX_FILE_BYTES: Final = 4 << 20
 MAX_OPEN_FILES: Final = 32  # files that stay open for ``read_cached``
 _SUFFIX: Final = ".val"
@@ -95,7 +96,7 @@ class ValueFiles:
     # --- writing --------------------------------------------------------------------------------
 
     def begin(self) -> ValueBatch:
-        """Return an empty batch, with a number that this process has not used."""
+        """Return an empty batch for a new value file, with an unused file number."""
         return ValueBatch(next(self._numbers))
 
     def write(self, batch: ValueBatch) -> None:
@@ -123,7 +124,7 @@ class ValueFiles:
     def restore(self, values: Iterable[tuple[Stored, bytes]]) -> None:
         """Overwrite damaged values with their correct bytes, which makes all references to them valid again.
 
-        A power cut cannot harm their neighbours, because each sector keeps its old or gets its new content.
+        A power cut during the write cannot damage adjacent values, because sectors are written atomically.
         """
         for stored, value in values:
             number, offset, _, _ = stored.location()
@@ -194,7 +195,10 @@ class ValueFiles:
             self._open[number] = file
 
     def close(self) -> None:
-        """Close the files that ``read`` has left open. Call this before ``delete``, so that it frees their space."""
+        """Close the files that ``read`` has left open.
+
+        Call this before ``delete``, because a deleted file keeps its disk space while it is open.
+        """
         self._adopt_opened()
         while self._open:
             self._open.popitem()[1].close()

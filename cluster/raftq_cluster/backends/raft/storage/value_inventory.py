@@ -15,8 +15,8 @@ from typing import Final
 from raftq_cluster.backends.raft.storage.value_files import head_bytes
 from raftq_cluster.core.stored_value import Stored
 
-# A file is sparse if less than 1/SPARSE_RATIO of it is in use. So emptying sparse files rewrites at most a third of the
-# bytes that it frees, and value files take at most about this multiple of their live values' size.
+# A value file is sparse if less than 1/SPARSE_RATIO of it is in use. Its live values are then rewritten elsewhere, so
+# that it can be deleted. This keeps value files within about SPARSE_RATIO times the size of the live values.
 SPARSE_RATIO: Final = 4
 
 
@@ -30,7 +30,8 @@ class Usage:
         self.index = index
         self.older_files = list(older_files)
         self.bytes_by_file: dict[int, int] = {}
-        self.head_bytes_by_file: dict[int, int] = {}  # the size of these values' record headers
+        # The total size of the record headers of the referenced values, by file number.
+        self.head_bytes_by_file: dict[int, int] = {}
 
     def add(self, references: Iterable[tuple[str, Stored]]) -> None:
         used = self.bytes_by_file
@@ -52,22 +53,29 @@ class ValueInventory:
         self._sizes: dict[int, int] = {}  # file number -> size, excluding garbage files
         self.total_bytes = 0
         self.has_files = False
-        """False if no reference can exist, so that outcomes need not be searched for any."""
+        """Whether any value file exists. If none does, callers can skip looking for values to load from disk."""
         self._newest_index = 0  # the log index of the newest durable snapshot, own or received
-        self._unused_bytes: dict[int, int] = {}  # by file: what the last snapshot could not free
+        # File number -> unused bytes, for the files that the last snapshot still references.
+        self._unused_bytes: dict[int, int] = {}
         self._total_unused_bytes = 0
         self.sparse: deque[int] = deque()
-        """The files that the last snapshot found sparse, and that are not emptied yet."""
+        """The mostly unused files whose live values still have to be moved out, as of the last snapshot."""
         self._always_sparse: set[int] = set()
-        # A logical clock orders three kinds of events: a file is added, a file becomes garbage, and a hold is taken. A
-        # hold protects every file that was in use during the interval that the hold covers.
+        # A reader takes a hold to keep the files in use from being deleted. To tell which files a hold covers, this
+        # counter timestamps three events: adding a file, finding it unused, and taking a hold.
         self._clock = 0
-        self._added_at: dict[int, int] = {}  # by file
-        self._garbage_since: dict[int, int] = {}  # by file
-        self._holds: dict[int, int] = {}  # for each hold, the start of its interval -> the end
+        # File number -> the value of ``_clock`` when the file was added.
+        self._added_at: dict[int, int] = {}
+        # File number -> the value of ``_clock`` when the file was found to be unused.
+        self._garbage_since: dict[int, int] = {}
+        # The ``_clock`` interval of each hold, as start -> end. Files in use during it are not deleted.
+        self._holds: dict[int, int] = {}
 
     def add(self, number: int, size: int) -> None:
-        """Record a durable file. Tasks must get their references before the next snapshot can begin."""
+        """Register a value file that is on disk.
+
+        Point the tasks to this file before another snapshot begins. Otherwise the file is deleted as unused.
+        """
         self._clock += 1
         self._sizes[number] = size
         self._added_at[number] = self._clock
@@ -82,7 +90,7 @@ class ValueInventory:
         self._newest_index = max(self._newest_index, index)
 
     def end_snapshot(self, usage: Usage) -> None:
-        """Record that a snapshot of this node's state is durable, and find the garbage."""
+        """Record that a snapshot is durable, and mark the value files that it does not use for deletion."""
         used = usage.bytes_by_file
         garbage = [number for number in usage.older_files if number not in used]
         # If a newer snapshot is on disk, keep the files, because that snapshot may reference them.
@@ -102,12 +110,12 @@ class ValueInventory:
 
     @property
     def in_use(self) -> KeysView[int]:
-        """The numbers of the files that are not garbage."""
+        """The numbers of the value files that are not marked for deletion."""
         return self._sizes.keys()
 
     @property
     def garbage(self) -> KeysView[int]:
-        """The numbers of the files that are garbage, and are not deleted yet."""
+        """The numbers of the value files that are marked for deletion, but not deleted yet."""
         return self._garbage_since.keys()
 
     def size_of(self, number: int) -> int:
@@ -115,7 +123,7 @@ class ValueInventory:
         return self._sizes[number]
 
     def partly_used(self, usage: Usage) -> set[int]:
-        """Return the files that are not garbage, but contain a value that the snapshot does not reference."""
+        """Return the value files that are in use, but contain a value that the snapshot does not reference."""
         values = usage.bytes_by_file
         heads = usage.head_bytes_by_file
         older = self.in_use & usage.older_files
@@ -123,7 +131,7 @@ class ValueInventory:
 
     @contextmanager
     def treated_as_sparse(self, numbers: set[int]) -> Iterator[None]:
-        """Treat these files as sparse, so that they are emptied however much of them is in use."""
+        """Within this context, have the live values moved out of these files, even if they are mostly in use."""
         self._always_sparse = numbers
         self.sparse.extend(sorted(numbers.difference(self.sparse)))
         try:
@@ -136,7 +144,10 @@ class ValueInventory:
         self._total_unused_bytes -= self._unused_bytes.pop(number, 0)
 
     def clearable(self, index: int) -> list[int]:
-        """Return the files of the state as of entry ``index``; none if a restart would load a newer state."""
+        """Return the value files that may be truncated to make space, if the state is at entry ``index``.
+
+        Returns no files if a newer snapshot is on disk, because that snapshot may need them.
+        """
         return [] if index < self._newest_index else list(self._sizes)
 
     def note_cleared(self, numbers: list[int]) -> None:
@@ -147,7 +158,10 @@ class ValueInventory:
             self.note_emptied(number)
 
     def reclaimable_bytes(self, index: int, stored_bytes: int) -> int:
-        """Return how much a snapshot of entry ``index`` might free, if tasks refer to ``stored_bytes`` of the files."""
+        """Return how many bytes of value files a snapshot of entry ``index`` might free.
+
+        ``stored_bytes`` is the size of the values on disk that tasks still use.
+        """
         if index < self._newest_index:
             return 0
         still_unused_bytes = self._total_unused_bytes if stored_bytes else 0
@@ -156,8 +170,8 @@ class ValueInventory:
     def take_hold(self, *, includes_future: bool = False) -> int:
         """Protect all files that are in use from deletion. Return a handle to pass to ``release``.
 
-        ``includes_future`` also protects all files that are added later. Disk use then has no bound, so the duration of
-        such a hold must not depend on a client.
+        With ``includes_future``, files that are added later are protected too. Disk use can then grow without limit
+        until ``release``, so never wait for a client in that time.
         """
         self._clock += 1
         self._holds[self._clock] = sys.maxsize if includes_future else self._clock
@@ -175,7 +189,7 @@ class ValueInventory:
             self.release(hold)
 
     def deletable(self) -> list[int]:
-        """Return the garbage that no hold protects. It is returned again until ``note_deleted`` is called."""
+        """Return the unused files that no reader still protects. They stay listed until ``note_deleted``."""
         holds = self._holds.items()
         added_at = self._added_at
         return [

@@ -56,10 +56,13 @@ from raftq_cluster.backends.raft.storage.wal_recovery import (
 class PagingLimits(NamedTuple):
     """How much of the log stays in memory."""
 
-    # Smaller entries are never paged out, because their location would take as much memory. Must be at least 1.
+    # Entries below this size always stay in memory, because storing their disk location instead would save nothing.
+    # Must be at least 1.
     min_entry_bytes: int = 256
-    applied_bytes: int = 2 << 20  # above this, applied entries are paged out, oldest first
-    unapplied_bytes: int = 16 << 20  # above this, unapplied durable entries are paged out too
+    # When the entries in memory exceed this size, applied entries are evicted, oldest first.
+    applied_bytes: int = 2 << 20
+    # When the entries in memory exceed this size, unapplied entries are evicted too, once on disk.
+    unapplied_bytes: int = 16 << 20
 
 
 NO_PAGING: Final = PagingLimits(min_entry_bytes=sys.maxsize)
@@ -86,14 +89,16 @@ class WriteAheadLog:
         self._resident: deque[Paged] = deque()
         self._resident_bytes = 0
         self._applied_index = 0
-        self._contents = contents  # ``memory``, and which segment holds which entries
+        # The in-memory log, together with a record of which segment file holds which entries.
+        self._contents = contents
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the WAL changes them."""
         self._writer = writer
         self._take_write_number = take_write_number  # returns the next write number
         self.last_number = 0
-        """Write number of the last change; 0: nothing has changed since the log was read."""
-        self._obsolete_segments: list[int] = []  # numbers of segments below the floor, ascending
+        """The store-wide sequence number of the last change to the log; 0 if unchanged since it was opened."""
+        # The numbers of the segments that are no longer needed and await deletion, ascending.
+        self._obsolete_segments: list[int] = []
         self._unsynced_numbers: list[int] = []  # write numbers of the entries after durable_index
         self.durable_index = self.memory.last_index
         """The index up to which all entries are on disk, in the log or in a snapshot."""
@@ -110,7 +115,7 @@ class WriteAheadLog:
     ) -> "WriteAheadLog":
         """Load the log in a directory, or create an empty one. Everything loaded is durable on return.
 
-        If there is no log and ``may_create`` is false, because the node has voted, that counts as corruption.
+        Pass ``may_create=False`` if the node has voted before. A missing log then raises ``CorruptError``.
 
         Raises:
             CorruptError: bytes that were on disk are damaged or gone.
@@ -143,10 +148,11 @@ class WriteAheadLog:
     def reserve(self, data_bytes: int, entries: int) -> None:
         """Reserve space for one truncation and for ``entries`` entries with ``data_bytes`` bytes in total.
 
-        Call this before passing entries to the Raft core, so that a full disk fails the request and not the core
-        halfway through. Append nothing else in between, because that would use up the reserved space.
+        Call this before passing entries to the Raft core, so that a full disk is found before the core has changed any
+        state. Append nothing else in between, because that would use up the reserved space.
         """
-        # One more record for the truncation. Each record may need a MARK before it.
+        # A truncation is logged as one more record. In the worst case, each record starts a new batch, and so is
+        # preceded by a MARK (bookkeeping) record.
         records = entries + 1
         self._writer.reserve(data_bytes + records * (RECORD_HEADER_BYTES + MARK_BYTES))
 
@@ -201,7 +207,8 @@ class WriteAheadLog:
         if index <= self.memory.base_index:
             return
         self.memory.compact_before(index)
-        covered = max(0, index - 1 - self.durable_index)  # not synced yet, but in the snapshot
+        # Unsynced entries that the snapshot covers now count as durable.
+        covered = max(0, index - 1 - self.durable_index)
         self.durable_index += covered
         del self._unsynced_numbers[:covered]
         segments = self._contents.segments
@@ -220,7 +227,9 @@ class WriteAheadLog:
         return segments[0].top_index if len(segments) > 1 else None
 
     def collect(self) -> Callable[[], None] | None:
-        """Return a job that deletes the segments that a synced MARK declares obsolete, or None if there are none.
+        """Return a job that deletes obsolete segments, or None if there are none.
+
+        A segment is included only once the record that declares it obsolete is on disk.
 
         Run the job once, and not in the sync thread, because deleting a segment takes about 5 ms.
         """
@@ -299,7 +308,7 @@ class WriteAheadLog:
 
     def page_in(self, run: list[Paged], bodies: list[bytes]) -> None:
         """Put the result of ``read_paged`` into memory, until newer entries or later reads displace it."""
-        # Evict first, so that the new entries stay until they are read, even above the limit.
+        # Evict before adding, so that the loaded entries are not evicted again before they are used.
         self._page_out()
         for paged, body in zip(run, bodies, strict=True):
             if self.memory.page_in(paged, body):
@@ -324,17 +333,17 @@ class WriteAheadLog:
 
     @property
     def commit_index(self) -> int:
-        """The commit index of the next MARK. After ``open`` it is that of the last one on disk."""
+        """The commit index to store with the next write. Right after ``open``, the last one found on disk."""
         return self._writer.commit_index
 
     def note_committed(self, index: int) -> None:
-        """Raise the commit index. It reaches the disk with the next MARK, so this causes no write of its own."""
+        """Raise the commit index. It is stored along with the next write, and causes no write of its own."""
         self._writer.commit_index = max(self._writer.commit_index, index)
 
     def mark(self) -> None:
-        """Make the next flush write a MARK if the last one is outdated. Call this after a second without writes.
+        """Make the next flush record how far the log is synced. Call this after a second without writes.
 
-        Without a MARK, recovery could mistake damage in these records for a torn write.
+        Without such a MARK record, recovery could mistake damage in the last synced entries for a torn write.
         """
         self._writer.mark()
 
@@ -375,7 +384,8 @@ def _repair(directory: LogDirectory, recovered: RecoveredLog, segment_bytes: int
             _rewrite(directory, byte_range)
         active = _reopen(directory, recovered.end, segment_bytes)
         active = active._replace(marked=recovered.synced, content_end=recovered.content_end)
-        # Make the MARK's segment durable before deleting any other.
+        # Sync the directory before deleting obsolete segments, so that the segment which declares them obsolete
+        # survives a power cut.
         files.sync_directory(directory.directory)
     for number in recovered.garbage:
         files.unlink(directory.path(number))
@@ -412,6 +422,7 @@ def _reopen(directory: LogDirectory, end: Position, segment_bytes: int) -> Activ
     try:
         file.allocate(size)
     except StorageFullError:
-        # The next record needs a new segment, which raises if the disk is still full.
+        # Treat the segment as full. The next append then tries to create a new segment, and raises if the disk is still
+        # full.
         size = end.offset
     return ActiveSegment(file, end, size)

@@ -47,8 +47,10 @@ class SegmentScan(NamedTuple):
     records: list[Record]
     end: int  # offset after the last intact record
     damage: Damage
-    stray: list[Record]  # intact MARKs found after ``end``
-    paged: dict[int, Paged]  # by ``Record.end``: the entries whose ``body`` was dropped
+    # The intact MARK (sync position) records that lie beyond the damage at ``end``.
+    stray: list[Record]
+    # The disk locations of the entries whose ``body`` was dropped to save memory, by ``Record.end``.
+    paged: dict[int, Paged]
 
 
 class ByteRange(NamedTuple):
@@ -73,7 +75,9 @@ class RecoveredLog(NamedTuple):
 
 
 def recover(directory: LogDirectory, min_paged_bytes: int) -> RecoveredLog:
-    """Read the log. Entries of at least ``min_paged_bytes`` are paged out, so that only one segment is in memory.
+    """Read the log from disk, one segment at a time.
+
+    To save memory, only the disk location is kept for entries of at least ``min_paged_bytes``.
 
     Raises:
         CorruptError: bytes that were on disk are damaged or gone.
@@ -84,7 +88,8 @@ def recover(directory: LogDirectory, min_paged_bytes: int) -> RecoveredLog:
     marks = [mark for scan in scans for mark in (*_marks_of(scan), *scan.stray)]
     # In a MARK, the fields ``index`` and ``term`` hold a segment number and a byte offset.
     synced = max((Position(mark.index, mark.term) for mark in marks), default=Position(0, 0))
-    # ``kept`` is the log: the segments from the floor up to the first gap or damage.
+    # ``floor`` is the number of the log's oldest segment. ``kept`` has the segments from there up to the first gap or
+    # damage.
     floor, kept = _newest_log(scans, {floor_of(mark) for mark in marks})
     _check_nothing_lost(directory, scans, kept, floor, synced)
     contents = SegmentedLog()
@@ -110,7 +115,7 @@ def _check_nothing_lost(
     floor: int,
     synced: Position,
 ) -> None:
-    """Raise ``CorruptError`` if a segment from the floor on is corrupt, or the log ends before ``synced``."""
+    """Raise ``CorruptError`` if segment ``floor`` or a later one is corrupt, or synced data is missing."""
     current = [scan for scan in scans if scan.number >= floor]
     for scan in current:
         if scan.damage == "corrupt":
@@ -180,11 +185,11 @@ def _read_header(data: bytes, seed: int, path: Path) -> SegmentHeader | None:
 
 
 def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[SegmentScan]]:
-    """Return the log's floor and its segments. Choose the highest floor that a MARK in those segments confirms.
+    """Return the number of the log's oldest segment (its floor), and the segments from there on.
 
-    A MARK past the end of the log may name a higher floor. Such a MARK is ignored: it was never synced, so no segment
-    below its floor has been deleted. If no floor is confirmed, the highest is taken, and ``_check_nothing_lost``
-    decides whether data is missing.
+    ``floors`` has the candidates, from all MARK records. Choose the highest candidate whose own run of segments
+    contains a MARK that names it. A MARK beyond that run was never synced, so no segment was deleted because of it. If
+    no candidate qualifies, take the highest; ``_check_nothing_lost`` then decides whether data is missing.
     """
     for floor in sorted(floors, reverse=True):
         kept = _consecutive_segments(scans, floor)

@@ -23,14 +23,17 @@ from raftq_cluster.backends.raft.storage.records import (
 from raftq_cluster.backends.raft.storage.segments import LogDirectory, segment_numbers
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotInfo
 
-_BLOCK_BYTES: Final = 4096  # a disk that cannot read a sector fails the read of its whole page
+# Files are read one page at a time, because a bad sector makes its whole page unreadable.
+_BLOCK_BYTES: Final = 4096
 
 
 class SalvagedLog(NamedTuple):
     """The intact entries after a snapshot."""
 
-    entries: list[Record]  # those that continue the snapshot without a gap
-    later: list[Record]  # those after the damage, in the order of the files
+    # The entries that follow the snapshot without a gap.
+    entries: list[Record]
+    # The intact entries after the first damage, in file order.
+    later: list[Record]
 
 
 def salvage_log(directory: LogDirectory, snapshot: SnapshotInfo) -> SalvagedLog:
@@ -41,7 +44,9 @@ def salvage_log(directory: LogDirectory, snapshot: SnapshotInfo) -> SalvagedLog:
     """
     entries, later = log = SalvagedLog([], [])
     is_after_gap = False
-    is_superseded = False  # a leader's snapshot has replaced this log, which was not reset yet
+    # True if the log conflicts with the snapshot. That happens if a leader's snapshot was installed, but the node
+    # stopped before resetting its log.
+    is_superseded = False
     for record in _records(directory):
         if record is None:
             is_after_gap = True
@@ -69,8 +74,8 @@ def salvage_log(directory: LogDirectory, snapshot: SnapshotInfo) -> SalvagedLog:
 def _continues(entries: list[Record], record: Record, *, is_after_gap: bool) -> bool:
     if not entries or record.index != entries[-1].index + 1:
         return False
-    # After a gap, require the same term. The gap could hide a truncation by a new leader, whereas a leader never
-    # replaces its own entries.
+    # After unreadable records, accept an entry only if it has the previous entry's term. With another term, the
+    # unreadable part could include a truncation by a new leader.
     return not is_after_gap or record.term == entries[-1].term
 
 

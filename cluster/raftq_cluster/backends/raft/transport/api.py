@@ -20,7 +20,9 @@ from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
 MAX_FRAME_BYTES: Final = 72 << 20
-SLOW_FRAME_S: Final = 0.1  # one heartbeat interval; see ``PeerCallbacks.on_slow_frame``
+# While a large frame is still arriving, ``PeerCallbacks.on_slow_frame`` is called at this interval, to stand in for the
+# heartbeats queued behind the frame.
+SLOW_FRAME_S: Final = 0.1
 
 
 class PeerIdentity(NamedTuple):
@@ -29,7 +31,8 @@ class PeerIdentity(NamedTuple):
     cluster_id: str  # "" while the node is still forming or joining a cluster
     node_id: str
     data_dir_id: str  # 16 hexadecimal digits
-    # The term and the last log index, by which others detect a rollback. None if the node does not tell them.
+    # The node's term and last log index; None if it did not send them. Peers use them to detect that its data directory
+    # was restored from an old copy.
     log_end: tuple[int, int] | None = None
     max_log_format: int = 1  # the highest log format that the node can read
 
@@ -47,7 +50,7 @@ class NodeRejectedError(PeerError):
 
 
 class RolledBackError(NodeRejectedError):
-    """A peer rejects this node because it was rolled back. The node must never start on its data directory again."""
+    """A peer has found that this node's data directory is an old copy, which must never be used again."""
 
 
 class PeerCallbacks(Protocol):
@@ -66,11 +69,14 @@ class PeerCallbacks(Protocol):
         ...
 
     def check_rollback(self, peer: PeerIdentity) -> str:
-        """Return the evidence that a member was rolled back, or "" if there is none."""
+        """Return the evidence that a member runs on an old copy of its data directory; "" if there is none."""
         ...
 
     def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
-        """Shut down, because a member has rejected this node: for a rollback, or else for its version."""
+        """Shut down, because a member has rejected this node.
+
+        If ``is_rolled_back`` is true, this node's data directory is an old copy. Otherwise its version is too old.
+        """
         ...
 
     def on_frame(self, peer: str, frame: bytes) -> None:

@@ -75,7 +75,8 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
 
     why: str
     is_final: bool = False  # the connecting node must stop
-    is_rolled_back: bool = False  # its data directory is an older copy: ``RolledBackError``
+    # Whether the connecting node is refused because its data directory is an old copy.
+    is_rolled_back: bool = False
 
 
 _Answer: TypeAlias = HelloAccepted | HelloRefused

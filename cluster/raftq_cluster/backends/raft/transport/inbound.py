@@ -85,13 +85,14 @@ class InboundConnection(asyncio.Protocol):
         self._trust = network.trust
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        # The state of the connection: ``_on_hello``, maybe ``_on_authentication``, then ``_on_frame`` or
-        # ``_on_request``.
+        # Handles the next frame. It changes as the handshake proceeds: ``_on_hello``, then ``_on_authentication`` if a
+        # secret is used, and finally ``_on_frame`` or ``_on_request``.
         self._frame_handler: Callable[[bytes], None] = self._on_hello
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._hello: Hello | None = None
-        self._shard_credentials: object = None  # see ``ShardGate.watch``
+        # The shard credentials at the handshake. ``ShardGate.watch`` closes the connection if they change.
+        self._shard_credentials: object = None
         self._secret = b""  # the cluster secret, if the handshake uses it
         self._signer: FrameSigner | None = None
         self.peer = ""  # the member's id, once the handshake is complete
@@ -104,7 +105,7 @@ class InboundConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake timeout and register the connection."""
-        # uvloop's transport is no subclass of asyncio's.
+        # Use a cast, not ``isinstance``, because uvloop's transport does not subclass asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._timer = self._loop.call_later(HANDSHAKE_S, self.abort)
         self._network.on_connected(self)
@@ -224,7 +225,7 @@ class InboundConnection(asyncio.Protocol):
         self._network.shards.watch(transport, hello.node_id, self._shard_credentials)
 
     def _refuse(self, error: PeerError) -> None:
-        """Tell the peer why it is refused, and close the connection. A final refusal shuts the peer down."""
+        """Tell the peer why it is refused, and disconnect. A ``NodeRejectedError`` makes the peer shut down."""
         is_final = isinstance(error, NodeRejectedError)
         is_rolled_back = isinstance(error, RolledBackError)
         refusal = HelloRefused(why=str(error), is_final=is_final, is_rolled_back=is_rolled_back)

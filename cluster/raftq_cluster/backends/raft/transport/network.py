@@ -34,7 +34,8 @@ _log: Final = logging.getLogger(__name__)
 
 # Limit of accepted connections that are not identified as a member's. Above it, the oldest one is closed.
 MAX_PENDING_HANDSHAKES: Final = 64
-# A member sends at least one frame a second. After this many seconds of silence it may connect from another address.
+# A member counts as running until it has been silent for this long (it normally sends every second). Until then, a
+# connection under its id from another address is refused.
 RUNNING_S: Final = 2.5
 # Each reason for closing a connection is logged once per REFUSAL_LOG_S, and at most MAX_LOGGED_REFUSALS different
 # reasons in that time. Otherwise unauthenticated peers could flood the log.
@@ -48,7 +49,8 @@ class _RefusalLog:
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, str]] = set()  # (peer, reason)
-        self._clear_at_s = 0.0  # event loop time
+        # The event loop time at which ``_logged`` is cleared next.
+        self._clear_at_s = 0.0
 
     def log(self, peer: str, reason: str) -> None:
         now_s = asyncio.get_running_loop().time()
@@ -98,19 +100,21 @@ class PeerNetwork:
         self.trust = Trust(secret, tls is not None)
         self.shards: ShardGate | None = None  # set by ``open_to_shards``
 
-        # Receiving. An accepted connection is pending until it turns out to be a member's.
+        # Inbound connections. Each stays in ``_pending_handshakes`` until it is identified as a member's.
         self._server: Listener | None = None
         self._pending_handshakes: dict[InboundConnection, None] = {}  # oldest first
         self._accepted: dict[str, InboundConnection] = {}  # by node id
         self._refusal_log = _RefusalLog()
         self.refused = 0  # number of inbound connections that were refused or dropped
 
-        # Sending, by node id. ``_update_routes`` keeps one route to each node in the two tables of addresses.
+        # Outbound connections, by node id. ``_update_routes`` keeps one to each node in ``_peer_addresses`` or
+        # ``_advertised_addresses``.
         self._peer_addresses: dict[str, str] = {}  # from ``set_peers``
-        # What connected peers advertise, if ``_peer_addresses`` has no address for them or a different one.
+        # The addresses that connected peers advertise, where these differ from ``_peer_addresses``.
         self._advertised_addresses: dict[str, str] = {}
         self._routes: dict[str, PersistentConnection] = {}
-        self._unflushed: dict[PersistentConnection, None] = {}  # an ordered set
+        # The connections that have buffered frames. The dict serves as an ordered set.
+        self._unflushed: dict[PersistentConnection, None] = {}
         self._connector = self._make_connector(self._reason_to_refuse, self.trust)
 
     def _make_connector(
@@ -120,7 +124,7 @@ class PeerNetwork:
             self._identity, lambda: self.address, self._client_context, reason_to_refuse, trust
         )
 
-    # ``__init__`` needs this method before ``start`` has set ``callbacks``.
+    # This wrapper lets ``__init__`` refer to ``callbacks.identity`` before ``start`` has set ``callbacks``.
 
     def _identity(self) -> PeerIdentity:
         return self.callbacks.identity()
@@ -297,7 +301,7 @@ class PeerNetwork:
         serve: Callable[[], asyncio.Protocol],
         is_banned: Callable[[str], bool],
     ) -> None:
-        """Accept connections from nodes of other shards that know ``secret``. It does not let them join the cluster."""
+        """Accept connections from other shards' nodes that know ``secret``. They cannot join this cluster."""
         self.shards = ShardGate(
             Trust(secret, self.trust.uses_tls),
             serve,
@@ -328,7 +332,8 @@ class PeerNetwork:
     def check_running(self, hello: Hello) -> str:
         """Return a reason to refuse the member if it is still active at another address, otherwise "".
 
-        The new process then runs on a copy of the data directory. Accepting it would disconnect the original.
+        Two active processes with one identity mean that the data directory was copied. Accepting the new process would
+        disconnect the original.
         """
         connection = self._accepted.get(hello.node_id)
         if connection is None or connection.address == hello.address:

@@ -107,7 +107,8 @@ class HelloReplyCheck:
         self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
         if _is_relayed(address, accepted.address):
             raise PeerError(f"another program relays connections to {accepted.address}")
-        if hello.purpose != SHARD and not hello.to:  # any node will do
+        # The hello named no particular node, so there is no identity to check.
+        if hello.purpose != SHARD and not hello.to:
             return
         if hello.to and (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
             raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
@@ -116,8 +117,8 @@ class HelloReplyCheck:
             raise PeerError(reason)
 
     def authenticate_rejection(self, certificate: dict[str, Any], *, knows_secret: bool) -> None:
-        """Raise ``PeerError`` if the peer that demands that this node stop is not authenticated."""
-        # A rejection carries no identity, so check for the node that was dialed.
+        """Raise ``PeerError`` unless the peer that has told this node to shut down is authenticated."""
+        # A rejection does not name its sender, so check the credentials against the id that was dialed.
         self._trust.authenticate(self._hello.to, certificate, knows_secret=knows_secret)
 
 
@@ -151,7 +152,7 @@ class OutboundConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the hello."""
-        # uvloop's transport is no subclass of asyncio's.
+        # Use a cast, not ``isinstance``, because uvloop's transport does not subclass asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         self._write(self._hello)
 
@@ -195,7 +196,8 @@ class OutboundConnection(asyncio.Protocol):
         try:
             accepted = read_hello_reply(frame)
         except NodeRejectedError:
-            # This error stops the node. If its sender is not trusted, a plain ``PeerError`` replaces it.
+            # A rejection shuts this node down, so authenticate its sender first. If that fails, an ordinary
+            # ``PeerError`` is raised instead.
             self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
         self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
@@ -229,7 +231,7 @@ class OutboundConnection(asyncio.Protocol):
         return True
 
     def ask(self, request: bytes) -> None:
-        """Send a request, whose response resolves ``response``. It is signed, unlike a member's frames."""
+        """Send a request, signed if the connection uses a secret. The reply resolves ``self.response``."""
         self._write(request if self._signer is None else self._signer.sign(request))
 
     def flush(self) -> None:
@@ -265,7 +267,9 @@ def _error_suffix(error: Exception | None) -> str:
 
 
 class Connector:
-    """Opens connections, with or without TLS. The functions are called for each attempt, because their results change.
+    """Opens connections to other nodes, with or without TLS.
+
+    The callable arguments are called again for each connection, because their results can change.
 
     Args:
         identity: returns this node's identity, for the hello.

@@ -40,7 +40,10 @@ class ShardGate:
         return f"node {node_id} is banned" if self._is_banned(node_id) else ""
 
     def watch(self, transport: asyncio.Transport, node_id: str, credentials: object) -> None:
-        """Close a connection once it is no longer trusted. Pass the ``credentials`` from before its handshake."""
+        """Check a connection periodically, and close it if the peer is banned or the credentials change.
+
+        ``credentials`` is the result of ``self.credentials()`` from before the connection's handshake.
+        """
         if self._is_banned(node_id) or credentials != self.credentials():
             transport.abort()
         elif not transport.is_closing():

@@ -53,7 +53,8 @@ class TlsContexts(WatchedFiles):
     def _context(self, protocol: int) -> ssl.SSLContext:
         files = self._files
         context = ssl.SSLContext(protocol)
-        context.check_hostname = False  # the identity is checked instead, see ``node_id_of``
+        # The node id in the certificate is checked instead of the host name (see ``node_id_of``).
+        context.check_hostname = False
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.verify_mode = ssl.CERT_REQUIRED
         try:

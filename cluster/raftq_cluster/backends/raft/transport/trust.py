@@ -30,7 +30,7 @@ class Credentials(NamedTuple):
 
 
 class Trust(NamedTuple):
-    """What this node demands of other nodes."""
+    """How other nodes must authenticate: with the cluster secret, a TLS certificate, or both."""
 
     secret: Secret | None
     uses_tls: bool

@@ -22,13 +22,14 @@ from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
-# The most bytes that one call reads on the event loop: about a millisecond.
+# ``read_cached`` runs on the event loop, so one call reads at most this much (about a millisecond).
 MAX_CACHED_BYTES: Final = 1 << 20
 # Without a free file descriptor, a read is tried this often, with this delay.
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
 RETRY_TICKS: Final = 10
-MAX_RETRIED: Final = 32  # values per retry, which are all in memory at once
+# Damaged values are retried in batches of this many, because a whole batch is held in memory.
+MAX_RETRIED: Final = 32
 
 Fetch: TypeAlias = Callable[[Sequence[Reference]], Awaitable[Loaded]]
 
@@ -79,7 +80,7 @@ class ValueReader(ValueSource):
         return task
 
     async def close(self) -> None:
-        """Wait for the running reads, which no longer ask peers, and close the files."""
+        """Wait for the running reads and close the files. Those reads start no more repairs from peers."""
         self._is_closed = True
         while self._tasks:
             await asyncio.wait(list(self._tasks))
@@ -99,7 +100,8 @@ class ValueReader(ValueSource):
     async def read(self, references: Sequence[Reference], *, may_repair: bool = True) -> Loaded:
         """Return all values that can be read or repaired.
 
-        If a task may have dropped its reference, the caller must keep the value's file with ``held``.
+        A value's file can be deleted once no task references it. If that may happen before this call, the caller must
+        protect the file with ``held``.
         """
         with self.inventory.held():
             return await self._read(references, may_repair=may_repair)
@@ -115,7 +117,8 @@ class ValueReader(ValueSource):
                 broken.append((id_, stored))
                 self._note_damaged(id_, stored, result)
         for id_, stored in references if self.damaged else ():
-            if stored in loaded and self.is_current(id_, stored):  # the error was temporary
+            # The value is readable again, so it no longer counts as damaged.
+            if stored in loaded and self.is_current(id_, stored):
                 self.damaged.pop(id_, None)
         if broken and may_repair and not self._is_closed:
             loaded |= await self._repair(broken)
@@ -124,7 +127,7 @@ class ValueReader(ValueSource):
         return loaded
 
     async def _read_files(self, references: Sequence[Reference]) -> list[bytes | StorageError]:
-        """Read in a thread. The result is empty if the process has no file descriptor for a long time."""
+        """Read values from their files in a thread. Return [] if all attempts lack a free file descriptor."""
         wanted = [stored for _, stored in references]
         for _ in range(DESCRIPTOR_TRIES if wanted else 0):
             try:
@@ -164,7 +167,8 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry failed reads. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        # Retry a failed read here. The failure causes an outage, so no client's read would show that it is over.
+        # After a failed read, the node refuses client requests, so no client's read can clear the failure. Retry the
+        # read here to detect recovery.
         if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
@@ -172,13 +176,14 @@ class ValueReader(ValueSource):
             self.spawn(self._retry())
 
     async def _retry(self) -> None:
-        """Read damaged values again, for as long as that succeeds."""
+        """Try to read or repair the damaged values in batches. Stop at the first batch with a failure."""
         try:
             while references := list(islice(self.damaged.items(), MAX_RETRIED)):
                 await self.read(references)
-                self.forget_unused()  # their files may be deleted by now
+                # Forget the damaged values that no task uses any more, because their files may be deleted by now.
+                self.forget_unused()
                 failed = [id_ for id_, _ in references if id_ in self.damaged]
-                # Move these to the end, so that the next retry tries other values.
+                # Move the values that failed to the end, so that the next retry starts with other values.
                 for id_ in failed:
                     self.damaged[id_] = self.damaged.pop(id_)
                 if failed:
