@@ -38,8 +38,8 @@ from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.shared_state import Limit
 
-# A claim count that matches no task. If a shared call overruns its timeout and the supervisor kills the worker, no
-# single task is blamed, and all count a crash.
+# A value of ``Task.claims`` that no task has. It is shown to the supervisor for a call with several tasks. So if the
+# supervisor kills the worker because that call overruns its timeout, no single task is blamed: each counts a crash.
 _NO_CLAIM: Final = -1
 _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_job_id``
 
@@ -57,7 +57,7 @@ class BatchCall:
         self.call: Callable[..., Any] = call_directly
         """Calls a function so that the worker can interrupt it, like ``HandlerChannel.call``."""
         self.left: dict[Context, object] = {}
-        """The outcomes that :meth:`leave` has set."""
+        """The outcome of each task that the handler has taken out of the batch with :meth:``leave``."""
         self._services = services
         self._config = config
         self._waiting: dict[Context, tuple[TaskRun, asyncio.Future[Any]]] = {}
@@ -68,10 +68,15 @@ class BatchCall:
         # These fields are set when the call has ended.
         self._called: list[Context] = []
         self._has_raised = False
-        self._is_outage: bool | None = None  # None until a failure of the call is recorded
+        # Whether the call's failure looks like an outage, rather than one bad task. None until that is decided.
+        self._is_outage: bool | None = None
 
     def leave(self, context: Context, outcome: object) -> None:
-        """For the handler, from any thread: end a task before the call, for example because it cannot be decoded."""
+        """Take a task out of the batch, and end it with ``outcome``.
+
+        The handler does this before it calls the user's function, for example if it cannot decode the task.
+        Thread-safe.
+        """
         self.left[context] = outcome
         self._services.threads.loop.call_soon_threadsafe(self._end_early, context)
 
@@ -115,7 +120,7 @@ class BatchCall:
         self._interrupt_if_unwanted()
 
     def _share_log(self) -> AttemptLog:
-        """Return the log of the call, whose lines each run commits as its own."""
+        """Create one log for the whole batch call, and return it. Each task's commit stores all lines of that log."""
         tasks = [context.task for context in self.contexts]
         ids = ",".join(task.id for task in tasks[:_NAMED_JOBS])
         others = len(tasks) - _NAMED_JOBS
@@ -125,7 +130,7 @@ class BatchCall:
         return log
 
     def interrupt(self, run: TaskRun, reason: BaseException) -> None:
-        """Note that a run no longer needs the call."""
+        """Note that one task's run was interrupted. The batch call is interrupted only once all its runs are."""
         if run.lease.context in self._waiting:
             self._interrupted[run.lease.context] = reason
             self._interrupt_if_unwanted()
@@ -219,7 +224,7 @@ class BatchCall:
         return (size + 1) // 2
 
     def _retry(self, task: Task, completion: Completion, *, is_early: bool) -> Change:
-        """Return the change of a failed task as a retry, whether or not the policy has moved the task."""
+        """Return the change that retries a failed task, even if the retry policy has chosen to dead-letter it."""
         (change,) = completion.modification.changes
         error = completion.error
         if isinstance(error, RetryError) and error.delay_ms is not None:
@@ -238,7 +243,8 @@ class BatchCall:
 def _for_several_groups(error: BaseException) -> BaseException:
     """Return the outcome for the tasks of a call that spans several groups and has raised ``error``.
 
-    A snooze is refused unless it is for the whole queue, because it does not say which group is meant.
+    A snooze of a job or a group becomes a MisuseError, because it does not say which of the groups should wait. All
+    other errors are returned unchanged.
     """
     snooze = only_error(error)
     if not isinstance(snooze, Snooze) or snooze.scope == "queue":

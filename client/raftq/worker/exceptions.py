@@ -42,7 +42,10 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
 
 
 class CannotContinue(Reject):
-    """Dead-letters a task with a ``Task.reason_code``, which tells operators and the cluster what can revive it."""
+    """Dead-letters a task with a ``Task.reason_code``.
+
+    The code tells operators and the cluster what the task needs in order to run again, such as compatible code.
+    """
 
     def __init__(self, err: str, reason_code: ReasonCode) -> None:
         super().__init__(err)
@@ -50,7 +53,11 @@ class CannotContinue(Reject):
 
 
 class NoCompatibleCode(CannotContinue):
-    """Dead-letters a job, even if it is a child. Its workflow must not fail and compensate because of a deploy."""
+    """Dead-letters a job that no worker's code can run.
+
+    Unlike other failures, this also dead-letters a workflow's child instead of failing it. Otherwise a deploy could
+    make the parent workflow fail and undo its steps.
+    """
 
     def __init__(self, err: str) -> None:
         super().__init__(err, "incompatible")
@@ -108,7 +115,7 @@ class FatalWorkerError(Exception):
 
 
 def errors_in(error: BaseException) -> list[BaseException]:
-    """Flatten nested ``ExceptionGroup``s into a list. Other errors, including its subclasses, are not unpacked."""
+    """Flatten nested ``ExceptionGroup``s into a list of errors. Subclasses of ``ExceptionGroup`` are not unpacked."""
     if type(error) is not ExceptionGroup:
         return [error]
     return [leaf for member in error.exceptions for leaf in errors_in(member)]
@@ -117,7 +124,8 @@ def errors_in(error: BaseException) -> list[BaseException]:
 def only_error(error: BaseException) -> BaseException:
     """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group.
 
-    Concurrent calls are often throttled together. So a group of snoozes counts as the longest one of the widest scope.
+    Concurrent calls are often throttled together, so a group may contain only snoozes. In that case, return the snooze
+    with the widest scope. If several have that scope, return the longest.
     """
     errors = errors_in(error)
     if len(snoozes := [leaf for leaf in errors if isinstance(leaf, Snooze)]) == len(errors):

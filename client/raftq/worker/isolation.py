@@ -24,7 +24,8 @@ from typing import Final
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.slots import Slots
 
-MAX_WAIT_S: Final = 60.0  # the initial limit on a suspect's wait for the other running tasks
+# How long a suspect initially waits for the worker's other tasks to end. The limit doubles each time it is reached.
+MAX_WAIT_S: Final = 60.0
 # The delay before a suspect that could not run alone can be claimed again.
 RETRY_DELAY_MS: Final = 10_000
 
@@ -32,7 +33,7 @@ _log = logging.getLogger("raftq.worker")
 
 
 class Isolation:
-    """Runs the suspects of one worker."""
+    """Runs each suspect (a task that may have crashed earlier workers) while this worker runs nothing else."""
 
     def __init__(self, slots: Slots, services: WorkerServices) -> None:
         self.suspect: TaskRun | None = None  # the latest suspect for which claims were paused
@@ -43,7 +44,7 @@ class Isolation:
         self._slow_runs: set[TaskRun] = set()
 
     async def run_one_of(self, suspects: list[TaskRun]) -> None:
-        """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
+        """Run one of ``suspects`` alone, and release the others. The caller must claim nothing until this returns."""
         if self._services.shared is not None and self._services.shared.is_crowded:
             for run in suspects:
                 run.release_unstarted(RETRY_DELAY_MS)
@@ -67,7 +68,11 @@ class Isolation:
             await self._slots.wait_for_change()
 
     async def _wait_until_alone(self, suspect: TaskRun) -> bool:
-        """Return True when the other runs have ended or the suspect is lost or cancelled, or False after a timeout."""
+        """Wait until the worker's other runs have ended.
+
+        Return False if that takes too long. The wait also ends, and returns True, if the suspect's task is lost or
+        cancelled.
+        """
         lease = suspect.lease
         leases = self._services.leases
         task = lease.task

@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from raftq.worker.logs.contexts import worker_loop
 
-_POLL_S: Final = 0.1  # a thread can be interrupted only while it runs Python code
+# The handler's thread waits in intervals of this length, because it cannot be interrupted during a blocking wait.
+_POLL_S: Final = 0.1
 
 
 def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:

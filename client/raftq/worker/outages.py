@@ -44,7 +44,8 @@ async def retry_until_resolved(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                # Unless this error is definitive, the outcome of the earlier attempt remains unknown.
+                # If ``key`` is set, an earlier attempt may have been applied. Report that outcome as unknown, unless
+                # this error proves that the call has failed.
                 if key and not is_definitive(error):
                     detail = f"it is not known whether the call was applied: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error

@@ -9,21 +9,23 @@ from raftq.worker.calls.handlers import HandlerFunction
 from raftq.worker.logs.attempt_logs import Lines
 from raftq.worker.outcomes.retry_policy import RetryPolicy
 
-# How many failed batches may be halved for each successful call. Bisecting a batch with one poison task takes one
-# failure per success.
+# How many failed batches may be split in half for each successful call. Further failures count as an outage. If one bad
+# task causes the failures, one half of each split succeeds, so this budget is enough to find that task.
 FAILURES_PER_SUCCESS: Final = 3
-# A probe is one task of a failed batch that is retried alone. At the start of an apparent outage, this many failed
-# batches each send a probe.
+# A probe is one task of a failed batch that is retried alone, to test whether there really is an outage. This many
+# probes are allowed without a pause between them.
 FIRST_PROBES: Final = 16
-PROBE_INTERVAL_MS: Final = 1_000  # the minimum time between later probes
+# The minimum time between probes, once ``FIRST_PROBES`` are used up.
+PROBE_INTERVAL_MS: Final = 1_000
 
 
 class CallHistory:
     """Distinguishes an outage from poison tasks, by the outcomes of one worker's batch calls for one queue.
 
-    Halving a failed batch finds a poison task, but during an outage it would split the backlog into single tasks. So
-    halvings have a budget, which each successful call resets. Successful calls of halves and probes add to the budget
-    instead, because many tasks may be poison.
+    A poison task makes each batch that contains it fail. Halving failed batches finds that task, but during an outage
+    it would split the whole backlog into single tasks. So the number of halvings has a budget, which a successful call
+    resets. If the successful call was itself a reduced batch, it adds to the budget instead, because more poison tasks
+    may remain.
     """
 
     def __init__(self) -> None:
@@ -32,7 +34,10 @@ class CallHistory:
         self._probed_ms = 0
 
     def add_success(self, was_restricted: bool) -> None:
-        """Record a successful call. ``was_restricted`` says whether one of its tasks had a ``max_batch``."""
+        """Record a successful call.
+
+        ``was_restricted`` says whether an earlier failure had limited the size of its batch (``Task.max_batch``).
+        """
         self._halvings = FAILURES_PER_SUCCESS + (self._halvings if was_restricted else 0)
         self._probes = 0
 
@@ -45,7 +50,7 @@ class CallHistory:
     def add_probe(self, now_ms: int) -> bool:
         """Return whether to retry one task of a failed batch alone, and if so, count that probe.
 
-        If poison tasks rather than an outage cause the failures, the probe probably succeeds.
+        The probe tests whether there is an outage: if only a few bad tasks cause the failures, it probably succeeds.
         """
         if self._probes >= FIRST_PROBES and 0 <= now_ms - self._probed_ms < PROBE_INTERVAL_MS:
             return False
@@ -61,7 +66,7 @@ class QueueConfig:
     handler: HandlerFunction
     policy: RetryPolicy
     timeout_s: float | None
-    takes_batches: bool = False  # see :mod:`raftq.worker.batches`
+    takes_batches: bool = False  # whether the handler is called once per batch of tasks
     calls: CallHistory = field(default_factory=CallHistory)
     follows_changes: bool = False
     """Whether a run continues after another client has changed its task. If False, the task counts as lost."""
@@ -71,7 +76,8 @@ class QueueConfig:
     def new_lines(self, *tasks: Task) -> Lines | None:
         """Return the buffer for the log lines of one call, or None if they must not be stored.
 
-        Each task stores all lines, so the tasks must belong to one group, and have the history enabled.
+        Each task of a batch stores all lines of the call. So lines are kept only if all tasks belong to the same group,
+        and all have the job history enabled.
         """
         if self.log_level is None:
             return None

@@ -26,12 +26,15 @@ from msgspec import DecodeError, msgpack
 from raftq.model.tasks import Task
 from raftq.transport.credentials import Credentials
 
-# Four rows per task at the maximum concurrency. Further functions and claims are not watched.
+# The number of rows in each of the two shared tables: running functions, and claims. This allows about four per task at
+# the maximum concurrency of 1,000. If a table is full, the supervisor does not see further functions or claims.
 MAX_ROWS: Final = 4_096
 # A function's row: its monotonic deadline (0 if the row is free), whether it runs in a thread, and its ``Limit``.
 _ROW: Final = struct.Struct("d?247p")
-_CLAIM_ROW: Final = struct.Struct("?65pqqq")  # a ``Claim``; a free row has no id
-# Before the rows are a header of 32-bit numbers, the worker's ``Login``, and the ``Death`` of another worker.
+# A claim's row, with the fields of ``Claim``. In a free row, the task id is empty.
+_CLAIM_ROW: Final = struct.Struct("?65pqqq")
+# The memory begins with a header of 32-bit numbers, which have these indexes. Then come the worker's ``Login``, the
+# ``Death`` record of another worker, the rows of claims, and the rows of functions.
 _EXECUTING, _DEATH_BYTES, _IS_CROWDED, _LOGIN_BYTES, _WAS_BUSY, _SLOTS, _STEPS = range(7)
 _LOGIN_AT: Final = 28
 _DEATH_AT: Final = 2**17
@@ -51,7 +54,7 @@ class Limit(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Whether the handler of a claimed task has started, and the task's fields at the claim."""
+    """A claimed task as the supervisor sees it: whether its handler has started, and its fields when it was claimed."""
 
     has_started: bool
     task_id: str
@@ -60,7 +63,10 @@ class Claim(NamedTuple):
     expired_leases: int
 
     def is_current(self, task: Task, claimant: str) -> bool:
-        """Return whether the task with this id still has this claim, and is not a later task or claim."""
+        """Return whether ``claimant`` still holds ``task`` under this claim.
+
+        That is not so if the task was claimed again, or if a new task has reused its id.
+        """
         return (task.created, task.claims, task.claimant) == (self.created, self.claims, claimant)
 
 
@@ -74,7 +80,10 @@ class Login(NamedTuple):
 
 
 class Death(NamedTuple):
-    """What a dead worker has left: its claims, and the timeout that it could not enforce."""
+    """The record of a dead worker, with the tasks that it had claimed.
+
+    If the worker was killed because a function exceeded its timeout, ``overrun`` describes that timeout.
+    """
 
     cause: str
     claimant: str
@@ -84,14 +93,18 @@ class Death(NamedTuple):
 
 @dataclass(slots=True)
 class _Watch:
-    row: int  # the function's row; 0 if no row was free, or the function has ended
+    # The index of a running function's row in the shared memory. 0 if no row was free, or the function has ended.
+    row: int
 
 
 _current_watch: Final = ContextVar[_Watch | None]("raftq_watch", default=None)
 
 
 class SharedState:
-    """The memory that a worker shares with its supervisor. It maps the file ``descriptor``, or is anonymous for -1."""
+    """The memory that a worker shares with its supervisor.
+
+    ``descriptor`` is the file to map. With -1, anonymous memory is used instead.
+    """
 
     def __init__(self, descriptor: int = -1) -> None:
         self._memory = memoryview(mmap.mmap(descriptor, SIZE_BYTES))
@@ -110,7 +123,10 @@ class SharedState:
 
     @property
     def was_busy(self) -> bool:
-        """Whether the supervisor has found the worker busy since the worker last reset this."""
+        """Whether the supervisor has found the worker unresponsive because of a busy function (see ``is_busy``).
+
+        The supervisor sets this flag, and the worker clears it.
+        """
         return bool(self._header[_WAS_BUSY])
 
     @was_busy.setter
@@ -126,7 +142,11 @@ class SharedState:
         self._header[_SLOTS] = count
 
     def add_steps(self, count: int) -> None:
-        """Add ``count`` to the number of running steps; it is negative when steps end. Steps can share a slot."""
+        """Add ``count`` to the number of running workflow steps.
+
+        ``count`` is negative when steps end. Steps are counted apart from tasks, because one workflow can run several
+        at once.
+        """
         self._header[_STEPS] += count
 
     def is_alone(self) -> bool:
@@ -134,7 +154,7 @@ class SharedState:
         return self._header[_SLOTS] <= 1 and self._header[_STEPS] <= 1
 
     def is_busy(self, now: float) -> bool:
-        """Return whether the worker runs only one function, which is a ``def`` within its timeout.
+        """Return whether the worker runs just one function, and that function is in a thread and has not timed out.
 
         If such a worker is unresponsive, the supervisor renews its leases for it.
         """
@@ -149,7 +169,7 @@ class SharedState:
         return self._overdue(range(row, row + 1), now) if row else None
 
     def overdue_alone(self, now: float) -> Limit | None:
-        """Return the limit of the worker's only function, if it is past its deadline."""
+        """If the worker runs just one function, and that function is past its deadline, return its ``Limit``."""
         return self._overdue(range(1, MAX_ROWS), now) if self.is_alone() else None
 
     def _overdue(self, rows: range, now: float) -> Limit | None:
@@ -173,7 +193,7 @@ class SharedState:
         self._header[_LOGIN_BYTES] = len(data)
 
     def add_claim(self, task: Task) -> int:
-        """Store a claim whose handler has not started, and return its row; 0 if all are in use."""
+        """Store a claim whose handler has not started. Return the index of its row, or 0 if no row is free."""
         row = self._free_claim_rows.pop() if self._free_claim_rows else 0
         fields = False, task.id.encode(), task.created, task.claims, task.expired_leases
         _CLAIM_ROW.pack_into(self._memory, _CLAIMS_AT + row * _CLAIM_ROW.size, *fields)
@@ -200,14 +220,17 @@ class SharedState:
         return Death(cause, self.login.claimant, self.claims(), overrun)
 
     def give_death(self, deaths: list[Death]) -> None:
-        """Pop the first of ``deaths`` and pass it to this worker, unless the worker has not read the previous one."""
+        """Pass the first dead worker's record in ``deaths`` to this worker, which handles the tasks left behind.
+
+        The record is removed from the list. Nothing happens if this worker has not yet read the previous record.
+        """
         if deaths and not self._header[_DEATH_BYTES]:
             data = msgpack.encode(deaths.pop(0))
             self._memory[_DEATH_AT : _DEATH_AT + len(data)] = data
             self._header[_DEATH_BYTES] = len(data)
 
     def take_death(self) -> Death | None:
-        """Return the death that the supervisor has given to this worker since the last call, if any."""
+        """Return and clear the record of a dead worker that the supervisor has passed to this worker, if any."""
         if not (size := self._header[_DEATH_BYTES]):
             return None
         death = msgpack.decode(self._memory[_DEATH_AT : _DEATH_AT + size], type=Death)
@@ -215,7 +238,10 @@ class SharedState:
         return death
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Install a task factory, so that the tasks that a watched coroutine creates mark that coroutine's row."""
+        """Install a task factory that attributes new asyncio tasks to the function with a timeout that creates them.
+
+        If such a task blocks the event loop, the supervisor then knows whose timeout applies.
+        """
 
         def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> Any:
             context = options.get("context")
@@ -227,12 +253,18 @@ class SharedState:
     def call_in_thread(
         self, limit: Limit, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
-        """Call a function under a deadline, from a thread other than the event loop's."""
+        """Call a function in the current thread, and show its deadline to the supervisor.
+
+        This is for threads other than the event loop's.
+        """
         with self._watching(limit, in_thread=True):
             return function(*args, **kwargs)
 
     def call_on_loop(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a workflow's body under a deadline, in the event loop. Meanwhile it counts as a running step."""
+        """Call a workflow's body in the event loop, and show its deadline to the supervisor.
+
+        During the call, the body counts as a running step.
+        """
         self.add_steps(1)
         try:
             with self._watching(limit) as watch:
@@ -241,13 +273,13 @@ class SharedState:
             self.add_steps(-1)
 
     async def call_async(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Await an ``async def`` under a deadline."""
+        """Await an ``async def`` function, and show its deadline to the supervisor."""
         with self._watching(limit) as watch:
             _current_watch.set(watch)
             return await _Marked(self, watch, function(*args))
 
     def execute(self, watch: _Watch, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a function, and mark the row of ``watch`` meanwhile."""
+        """Call ``function``, and meanwhile show the supervisor that the event loop is executing code for ``watch``."""
         outer, self._header[_EXECUTING] = self._header[_EXECUTING], watch.row
         try:
             return function(*args)
@@ -273,7 +305,7 @@ class SharedState:
 
 
 class _Marked(Coroutine[Any, Any, Any]):
-    """A coroutine whose row is marked while it executes."""
+    """Wraps a coroutine, so that the supervisor can see whenever the event loop is executing that coroutine."""
 
     def __init__(self, shared: SharedState, watch: _Watch, work: Coroutine[Any, Any, Any]) -> None:
         self._execute = shared.execute

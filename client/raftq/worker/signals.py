@@ -12,8 +12,9 @@ from raftq.platforms import register_at_fork
 
 SAME_REQUEST_S: Final = 1.0  # signals within this time count as one request to stop
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# For the fork hooks at the end of this module: the signals to reset in a child, and the processes that are inside
-# ``call_on_stop_signals``. A flag would not do for the latter, because a child inherits it.
+# State for the fork hooks at the end of this module. ``_handled_signals`` are reset to their default action in a forked
+# child. ``_pids_with_handlers`` has this process's id while it is inside ``call_on_stop_signals``. A boolean would not
+# work, because a forked child would inherit it.
 _handled_signals: set[int] = {*_STOP_SIGNALS}
 _pids_with_handlers: set[int] = set()
 
@@ -21,7 +22,8 @@ _pids_with_handlers: set[int] = set()
 def debounced(on_signal: Callable[[], None], now_s: Callable[[], float]) -> Callable[[], None]:
     """Wrap ``on_signal`` so that signals within ``SAME_REQUEST_S`` of the first one count as one.
 
-    One request to stop can arrive twice, because ``timeout`` and many launchers signal both a process and its group.
+    One request to stop can arrive twice, because the ``timeout`` command and many launchers signal both a process and
+    its group.
     """
     ignore_until_s = 0.0
 
@@ -70,7 +72,7 @@ def install_signal_handlers(handlers: Mapping[int, Callable[[], object]]) -> Non
     for number in handlers:
         signal.signal(number, lambda received, _frame: handlers[received]())
     _handled_signals.update(handlers)
-    # A process can start with these signals blocked, so that none arrives before it has a handler.
+    # Unblock the signals. The parent process may have blocked them, so that none arrives before its handler exists.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, handlers)
 
 

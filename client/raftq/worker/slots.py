@@ -14,7 +14,7 @@ from raftq.worker.shared_state import SharedState
 
 
 class _Slot:
-    """The runs that share a slot and have not ended: one, or the members of a batch in their order."""
+    """One unit of the worker's concurrency. It holds a single task's run, or the unfinished runs of a batch."""
 
     __slots__ = ("batch", "runs")
 
@@ -24,25 +24,27 @@ class _Slot:
 
 
 class Slots:
-    """The runs of one worker."""
+    """Tracks the runs (claimed tasks) of one worker, and lets ``concurrency`` tasks or batches run at once."""
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
         self.runs: dict[TaskRun, _Slot] = {}
         self._slots: set[_Slot] = set()
-        self._not_started: deque[_Slot] = deque()  # the slots that exceed ``concurrency``
+        # The slots that wait to start, because ``concurrency`` others are in use.
+        self._not_started: deque[_Slot] = deque()
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
         self._shared: SharedState | None = None
 
     def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
         """Create a run for each claimed task, and start as many as there are free slots.
 
-        Return the suspects among them, which the caller has to start or release (see ``isolation``).
+        Return the runs whose tasks may have crashed earlier workers. They are not started here: the caller must run
+        them alone or release them.
         """
         self._shared = services.shared
         claimed_s = services.clock.monotonic()
         suspects = []
-        batches: dict[tuple[str, int], _Slot] = {}  # by queue and number
+        batches: dict[tuple[str, int], _Slot] = {}  # keyed by queue and batch number
         for task in tasks:
             run = TaskRun(services, task, claimed_s)
             if task.expired_leases > 0 and run.is_suspect():
@@ -66,7 +68,7 @@ class Slots:
         return slot
 
     def remove(self, run: TaskRun) -> None:
-        """Forget a run that has ended. If it was the last of its slot, start the next one."""
+        """Forget a run that has ended. If that frees its slot, start the next waiting task or batch."""
         if (slot := self.runs.pop(run, None)) is not None:
             run.remove_claim()
             del slot.runs[run]

@@ -31,10 +31,12 @@ from raftq.worker.exceptions import Reject, Snooze
 
 BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
-MAX_BATCH_BYTES: Final = 256 * 1024  # a batch may exceed this size by one chunk
+# A batch takes chunks until it reaches this size, so its last chunk can take it over the limit.
+MAX_BATCH_BYTES: Final = 256 * 1024
 # How long a batch is retried while the store is full. Then the attempt ends, without counting a failure.
 FULL_STORE_WAIT_S: Final = 10.0
-FULL_STORE_PAUSE: Final = "1m"  # the delay before the next attempt in that case
+# The delay before the next attempt, if a full store has ended an attempt.
+FULL_STORE_PAUSE: Final = "1m"
 
 # The signature of ``Committer.submit_waiting``.
 Submit: TypeAlias = Callable[[Modification, Callable[[Exception | None], None], float], None]
@@ -94,16 +96,23 @@ class StreamWriter:
         task: Task,
     ) -> None:
         self.watch = watch
-        """Called at the first write, to poll for a cancellation: someone who reads the stream may cancel the task."""
+        """Called at the first write, to start polling the task for a cancellation.
+
+        A reader of the stream may cancel the task, and expects the output to stop soon.
+        """
         self.own = Output(self, "")
-        """The output of a job."""
+        """The output of the task's own function, as opposed to the output of a workflow's steps."""
         self.steps_with_output: set[str] = set()
-        """The steps that have emitted before. The output of their next attempt begins with a ``retry`` mark."""
+        """The workflow steps that have emitted before.
+
+        If such a step runs again, a ``retry`` event first tells readers that its output starts over.
+        """
         self._submit = submit
         self._clock = clock
         self._loop = loop
         self._task = task
-        # The send queue. An item is a chunk, None for the mark of its output, or a future from ``flush``.
+        # The send queue. Each output is paired with a chunk, with a future from ``flush``, or with None. None stands
+        # for the control event in ``Output.mark``, such as "retry".
         self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
         self._offset = self._flushes = 0
         self._is_sending = self._is_busy = self._is_watched = False
@@ -119,7 +128,10 @@ class StreamWriter:
         return output
 
     async def discard(self, steps: list[str]) -> Exception | None:
-        """Write a ``discard`` mark for each of these ended steps. Return the error if a mark was not stored."""
+        """Write a ``discard`` event for each of these ended steps, which tells readers to ignore the step's output.
+
+        Return the error if an event was not stored.
+        """
         outputs = [Output(self, step, "discard") for step in steps]
         for output in outputs:
             self.add(output, None)
@@ -127,7 +139,10 @@ class StreamWriter:
         return next((output.error for output in outputs if output.error), None)
 
     def keep(self) -> Emit:
-        """Return a ``keep`` mark for the job's commit, so that its next run continues the output. Flush first."""
+        """Return a ``keep`` event for the job's commit, which says that the job's next run continues this output.
+
+        Flush the output before calling this.
+        """
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
 
     def last_part(self, chunks: Sequence[Raw]) -> Emit:
@@ -154,7 +169,7 @@ class StreamWriter:
             self._advance()
 
     def add(self, output: Output, chunk: Raw | None) -> None:
-        """Queue a chunk or a mark."""
+        """Queue a chunk. If ``chunk`` is None, queue the control event ``output.mark``, such as "retry"."""
         output.is_used = True
         self._items.append((output, chunk))
         if not self._is_busy:
@@ -170,7 +185,10 @@ class StreamWriter:
         return flushed
 
     def forget_claim(self) -> None:
-        """Drop the task's value after the claim. This writer is in a reference cycle, so it is not freed at once."""
+        """Drop the reference to the task's value, which may be large, when the claim has ended.
+
+        This writer is in a reference cycle, so it would otherwise keep the value alive until a garbage collection.
+        """
         self._task = structs.replace(self._task, value_json=UNSET)
         self.watch = lambda _: None
 
@@ -245,12 +263,13 @@ class StreamWriter:
             self._advance()
         else:
             turn.set_result(None)
-            # Let ``write_with`` go first. Advance afterwards anyway, in case it is cancelled before it sends.
+            # The waiting ``write_with`` call sends next. Schedule ``_advance`` anyway, so that queued chunks are still
+            # sent if that call is cancelled.
             self._loop.call_soon(self._advance)
 
 
 def _failure_for(refusal: Exception) -> Exception:
-    """Return how an attempt ends if its output was refused."""
+    """Return the exception that ends an attempt whose output the node has refused."""
     if isinstance(refusal, DependencyError):
         return Snooze(0)
     if isinstance(refusal, Overloaded):

@@ -44,9 +44,10 @@ from raftq.workflows.journal import NO_ROOM
 from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
-MAX_RETRY_ERROR_CHARS: Final = 300  # the journal truncates a retried error to this length
-# The snooze that ``emit`` raises in a cancelled workflow. The step runs again after it only if the body shields the
-# step from the cancellation.
+# The error of a step's attempt that will be retried is truncated to this length in the journal.
+MAX_RETRY_ERROR_CHARS: Final = 300
+# In a cancelled workflow, ``emit`` ends a step by raising a ``Snooze`` with this delay. The step normally never runs
+# again, so the delay matters only if the body shields the step from the cancellation.
 CANCELLED_PAUSE: Final = "1m"
 
 
@@ -57,7 +58,8 @@ class StepCall(NamedTuple):
     is_async: bool
     codec: Result
     config: JobConfig
-    check_arguments: Callable[[], None] | None  # warns if objects that were not copied have changed
+    # Called after each attempt. It warns if an object that the step shares with the workflow's body has changed.
+    check_arguments: Callable[[], None] | None
 
     def is_final(self, error: BaseException | None, failures: int) -> bool:
         """Return whether the step is not retried after this error, given the number of earlier failures."""
@@ -127,7 +129,10 @@ class StepEnvironment(NamedTuple):
 
 
 class _StepState(RunState):
-    """What a middleware sees around a step: the workflow's job, with the step's failures. It is read-only."""
+    """The read-only job state that a middleware sees around a step.
+
+    It describes the workflow's task, except that ``attempt`` counts the failures of the step.
+    """
 
     def __init__(
         self, environment: StepEnvironment, failures: int, is_final: Callable[[BaseException], bool]
@@ -150,7 +155,7 @@ class _StepState(RunState):
 
 
 def name_of_attempt(command: Command) -> str:
-    """Return how a workflow's error names the current attempt of a step."""
+    """Return the label for a step's current attempt, as it appears in the workflow's error message."""
     return f"step {command.number} (attempt {command.failures + 1})"
 
 
@@ -175,14 +180,15 @@ class Attempt:
         self._failures = command.failures
         self._has_undo = command.undo is not None
         self._on_end: Callable[[wire.Event], None] | None = on_end
-        self._call: InterruptibleCall | None = None  # while a thread runs the function
+        self._call: InterruptibleCall | None = None  # set while a thread runs the function
         self._threads = AttemptThreads()
         self._state: _StepState | None = None
-        self._encoded: tuple[wire.Done, int] | Exception | None = None  # see ``_encode_early``
+        self._encoded: tuple[wire.Done, int] | Exception | None = None  # set by ``_encode_early``
         self._is_undoing = False
         self._is_stopped = self.is_workflow_cancelled = self.is_stuck = False
         self._interruption: BaseException | None = None
-        self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
+        # The timer for the step's timeout. After an interruption, it is the timer that reports a stuck function.
+        self._timer: asyncio.TimerHandle | None = None
         self._loop = environment.services.threads.loop
         self._work: asyncio.Task[wire.Event] | None = self._loop.create_task(self._run())
         self._work.add_done_callback(self._on_work_done)
@@ -274,7 +280,8 @@ class Attempt:
 
     def _emit(self, chunk: object) -> None:
         if self.is_workflow_cancelled and not self._has_undo:
-            # End the attempt with a snooze, because a cancellation does not wait for a snoozed step.
+            # Stop the step by raising a snooze. The workflow's cancellation waits for running steps, but not for
+            # snoozed ones, so it can then proceed.
             raise Snooze(CANCELLED_PAUSE)
         self._output.emit(encode_chunk(chunk))
 
@@ -282,7 +289,8 @@ class Attempt:
         task = self._environment.context.task
         command = self._command
         active_run.set(self)
-        running_task.set(replace(task, attempt=command.failures))  # for logs
+        # Make log records show the attempt number of the step, rather than that of the workflow.
+        running_task.set(replace(task, attempt=command.failures))
         running_step.set(
             CurrentStep(
                 command.key,
@@ -317,10 +325,12 @@ class Attempt:
         return done
 
     def _encode_early(self, result: object) -> None:
-        """Encode a result inside the middlewares, so that its validators see the context that they have set up.
+        """Encode a step's result while the middlewares are still active.
 
-        An encoding error is saved and raised after the middlewares, so that they do not roll back the step's work. That
-        is left to the step's undo.
+        The result's validators may need the context that the middlewares have set up.
+
+        An encoding error is saved, and raised only after the middlewares have exited. Otherwise a middleware might roll
+        back the step's work, which is the job of the step's undo.
         """
         if not (self._is_undoing or isawaitable(result)):
             try:
@@ -334,7 +344,7 @@ class Attempt:
         return self._encoded or await encode_without_blocking(self._encode, result)
 
     def _encode(self, result: object) -> tuple[wire.Done, int]:
-        """Return the event for a result, and the size of that result with its meta."""
+        """Return the journal event for a step's result, and the encoded size of the result and its metadata."""
         json, meta = stored = self._step.codec.encode_result(result)
         calls = calls_of(self._environment.services.client)
         max_bytes = calls.max_value_bytes
@@ -374,13 +384,17 @@ class Attempt:
             else:
                 return ""
             try:
-                await asyncio.sleep(self._backoff_s(failures))  # real time, like a step's timeout
+                # Sleep in real time rather than by the worker's clock, because a step's timeout also uses real time.
+                await asyncio.sleep(self._backoff_s(failures))
             except asyncio.CancelledError:
                 return "its undo was interrupted, and will not run again"
             failures += 1
 
     async def _call_undo(self) -> None:
-        """Call the undo in ``_step``. Its own timeout replaces the timeout of the original step."""
+        """Call the undo function, which ``_undo_now`` has put into ``self._step``.
+
+        The undo's timeout replaces the timeout of the original step.
+        """
         self._call = None
         if self._timer is not None and self._interruption is None:
             self._timer.cancel()
@@ -400,7 +414,10 @@ class Attempt:
         return (self._step.config.backoff or backoff_of(RETRY_S)).delay_s(failures)
 
     def state(self) -> RunState:
-        """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""
+        """Return the job state of the step's workflow.
+
+        Middlewares need it, and so do calls of ``enqueue`` or ``result`` inside the step.
+        """
         if self._state is None:
             self._state = _StepState(self._environment, self._failures, self._is_final)
         return self._state

@@ -24,13 +24,14 @@ def _digest_of(chunk: Raw) -> str:
 
 
 class BodyOutput:
-    """The unstored chunks of one workflow, oldest first."""
+    """The chunks that a workflow's body has emitted, but that are not yet stored in its stream. Oldest first."""
 
     def __init__(self) -> None:
         self._new: dict[int, Raw] = {}  # the chunks emitted since the last entry
         self._earlier: dict[int, Raw] = {}
         self._keys = count()
-        self._unmatched = Counter[str]()  # stored digests that replay has not seen yet
+        # The digests of chunks that the journal lists as stored, but that the replayed body has not emitted again yet.
+        self._unmatched = Counter[str]()
 
     def __len__(self) -> int:
         return len(self._new) + len(self._earlier)
@@ -56,7 +57,7 @@ class BodyOutput:
         return chunks
 
     def describe_in(self, entry: JournalEntry) -> None:
-        """Record in an entry that it stores the chunks of :meth:`for_entry`."""
+        """Record in a journal entry the digests of the chunks that are stored with it, and whether more remain."""
         entry.emitted = [*map(_digest_of, self.for_entry())]
         entry.has_more_output = len(entry.emitted) < len(self)
 
@@ -84,7 +85,10 @@ class BodyOutput:
 
 
 class MapProgress:
-    """Emits the progress of a ``flow.map`` to ``output``, if given. New counts replace those not yet stored."""
+    """Emits the progress of a ``flow.map`` as chunks to ``output``, unless ``output`` is None.
+
+    Each chunk replaces the previous one if that is not stored yet.
+    """
 
     def __init__(self, output: BodyOutput | None, name: str, total: int) -> None:
         self._output = output

@@ -4,14 +4,18 @@ from collections.abc import Callable, Iterator
 
 
 class ChildCounts:
-    """The counts since the workflow last had no children. ``unfinished`` yields its unfinished children."""
+    """Counts a workflow's children.
+
+    The counts of ended children are reset whenever no child is unfinished or waiting to start. ``unfinished()`` yields
+    the unfinished children.
+    """
 
     def __init__(self, unfinished: Callable[[], Iterator[object]]) -> None:
         self.done = self.failed = 0
         self.maps = 0
-        """How many maps have begun."""
+        """How many calls of ``flow.map`` have begun."""
         self.unstarted = 0
-        """The items of running maps that have no child yet."""
+        """How many items of running ``flow.map`` calls still wait for their child to be started."""
         self._unfinished = unfinished
 
     def total(self) -> int:
@@ -19,19 +23,19 @@ class ChildCounts:
         return self.done + self.failed + self.unstarted + sum(1 for _ in self._unfinished())
 
     def add_end(self, *, has_succeeded: bool) -> None:
-        """Count a child that is no longer among the unfinished ones."""
+        """Count a child that has ended. The caller must already have removed it from the unfinished children."""
         self.done += has_succeeded
         self.failed += not has_succeeded
         self._reset_if_idle()
 
     def begin_map(self, items: int) -> int:
-        """Count the items of a map, and return its number."""
+        """Count the items of a new ``flow.map`` as unstarted children, and return the map's sequence number."""
         self.maps = self.maps + 1
         self.unstarted = self.unstarted + items
         return self.maps
 
     def end_map(self, unstarted: int) -> None:
-        """Forget the items that a map will never begin."""
+        """Stop counting the items for which an ended ``flow.map`` has not started a child."""
         self.unstarted -= unstarted
         self._reset_if_idle()
 

@@ -53,7 +53,7 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
 
 
 def drop_validated(command: Command) -> bool:
-    """Remove the ``validated`` mark from a child's arguments, and return whether they had it."""
+    """Remove the header field that declares a child's arguments already validated. Return whether it was set."""
     call: ChildCall = command.action
     header = call.insert.job_header or {}
     insert = replace(call.insert, job_header=job_state.without_fields(header, VALIDATED))
@@ -64,7 +64,7 @@ def drop_validated(command: Command) -> bool:
 def is_permanent(refusal: RaftqError) -> bool:
     """Return whether a child was refused as invalid, so that a retry cannot succeed.
 
-    A child in another shard does not count, because an operator can move its prefix.
+    A refusal because the child's queue is in another shard is not permanent: an operator can move that queue's prefix.
     """
     is_elsewhere = refusal.detail.startswith(CHILD_IN_OTHER_SHARD)
     return isinstance(refusal, InvalidRequest | TooLarge) and not is_elsewhere
@@ -75,8 +75,9 @@ async def key_takeover(
 ) -> Change | None:
     """Return a change that frees the key of ``insert``, if an obsolete finished child holds it; otherwise None.
 
-    A child is obsolete if this workflow is a fork of its parent, or has seen it fail. The change names that task,
-    whereas the key rule "replace" could hit a newer task.
+    A child is obsolete in two cases: this workflow was forked from the child's parent, or this workflow has seen the
+    child fail. The change targets the child by its id. Inserting with ``if_key_exists="replace"`` instead could replace
+    a newer task with the same key.
     """
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
@@ -87,7 +88,11 @@ async def key_takeover(
 
 
 async def cancel(client: AsyncClient, command: Command) -> None:
-    """Cancel a child, unless it has an undo and has started. The command stays open until the outcome arrives."""
+    """Cancel a child task.
+
+    A child with an undo is cancelled only if it has not started. In either case, the workflow keeps waiting until the
+    child's outcome arrives in its inbox.
+    """
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
     if command.undo is None:
@@ -107,9 +112,9 @@ async def _cancel_unclaimed(client: AsyncClient, id_: str) -> None:
 def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire.Event:
     """Convert a child's outcome from the inbox to a journal event. The outcome's value is untrusted.
 
-    A result from another program fails the command if it does not match its type hint. The app's own workers have
-    already checked theirs, so a mismatch means that they run another release. The workflow then waits for compatible
-    code instead of compensating.
+    A result from an external program is checked against its type hint here, and a mismatch fails the child. A result
+    from the app's own workers is not, because they have already checked it. If such a result cannot be decoded later,
+    those workers run another release, so the workflow waits for compatible code instead of failing.
     """
     number = command.number
     function: JobDefinition = command.action.function
@@ -141,7 +146,10 @@ def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire
 
 
 def _error_of(code: str, text: str) -> wire.StoredError:
-    """Return the exception for a child that a node or a worker in another language has failed."""
+    """Build the exception for a failed child that has stored only an error code and a text.
+
+    That happens if the failure was recorded by a node, or by a worker in another language.
+    """
     message = text.partition("\n")[0]
     errors = {
         "rejected": Reject(),

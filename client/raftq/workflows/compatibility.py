@@ -21,7 +21,8 @@ from raftq.wire.journal.entries import JournalEntry
 from raftq.wire.journal.forks import has_failed
 
 _FAILURES: Final = (wire.Failed, wire.Stopped)
-_STATES: Final = {  # by ``JournalEntry.outcome``
+# How an error message describes each value of ``JournalEntry.outcome``.
+_STATES: Final = {
     "": "was waiting",
     "finished": "had finished",
     "failed": "had failed",
@@ -42,7 +43,9 @@ class CodeChanged(Exception):  # noqa: N818 - public name
 class Replay(NamedTuple):
     """The entries to replay, and two sets of their indexes.
 
-    ``superseded`` entries were overridden by a requeue or a fork. In ``undecided`` entries, every patch applies.
+    ``superseded`` entries were overridden by a requeue or a fork, so the body may take another path there.
+    ``undecided`` entries are superseded entries after which no worker has continued yet. In them, ``flow.patched``
+    returns True.
     """
 
     entries: list[JournalEntry]
@@ -55,12 +58,12 @@ def _redos_in(entry: JournalEntry) -> list[wire.Redo]:
 
 
 def supersedes(entries: Sequence[JournalEntry]) -> bool:
-    """Return whether these entries may change how earlier ones are replayed."""
+    """Return whether these entries record a fork or a requeue, which can change how earlier entries are replayed."""
     return any(entry.fork or _redos_in(entry) for entry in entries)
 
 
 def for_replay(entries: Sequence[JournalEntry]) -> Replay:
-    """Return the entries as the body is to see them."""
+    """Prepare a journal for replay: hide the failures that a requeue retries, and find the overridden entries."""
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
     result = list(entries)
     superseded = set[int]()
@@ -88,18 +91,21 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
 
 
 def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
-    """Return whether a redo ends a range of superseded entries.
+    """Return whether a ``Redo`` event (a requeue or a fork) ends the range of entries that replay does not check.
 
-    A requeue that a fork has copied does not, because the copies of the following entries lack their metadata.
+    The range continues after a requeue that a fork has copied from the original journal. The entries after such a
+    requeue are copies too, and lack the metadata that replay would check.
     """
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
 
 def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[int]:
-    """Give superseded entries the patches of the code that has continued the workflow after them.
+    """Decide which ``flow.patched`` names apply in the entries that a requeue or a fork has overridden.
 
-    Return the indexes of the entries that are still undecided, because no code has continued after them yet. A patch
-    that a recorded command may depend on can be dropped, but not added.
+    These entries get the patches of the code that continued the workflow afterwards.
+
+    Return the indexes of the entries that are still undecided, because no code has continued after them yet. If a
+    recorded step, timer or child may depend on an entry's patches, that entry can lose patches, but not gain any.
     """
     undecided = set[int]()
     is_unused = False
@@ -125,7 +131,10 @@ def difference(
     *,
     asks_for_more: bool,
 ) -> str:
-    """Describe how the replay of an entry differs from its metadata, or return "". The text follows "the workflow"."""
+    """Describe how the replayed body differs from what a journal entry has recorded, or return "" if it matches.
+
+    The caller puts the words "the workflow" before the text.
+    """
     has_ended_early = replayed.outcome not in ("", recorded.outcome)
     for name in () if has_ended_early else recorded.patches:
         if name not in replayed.patches and name not in recorded.retired:
@@ -162,7 +171,10 @@ def refuse_started_job(task: Task) -> None:
 
 
 def needs_no_code(entries: Sequence[JournalEntry]) -> bool:
-    """Return whether a workflow can be cancelled without its code: it never started, or has failed and compensated."""
+    """Return whether a workflow can be cancelled without running its code.
+
+    That is so if it never started, or if it has failed and has finished its undos.
+    """
     if not any(isinstance(event, wire.Start) for entry in entries for event in entry.events):
         return True
     rows = [row for entry in entries for row in entry.commands]

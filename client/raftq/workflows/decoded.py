@@ -19,11 +19,14 @@ from raftq.jobs.serialization.hints import hint_of
 from raftq.wire.journal.entries import Done, Event
 from raftq.workflows.values import to_raw
 
-# The size limit for an entry's decoded items and events together. A larger item gets an entry of its own.
+# The size limit for the validated values and the events of one journal entry together. A validated value above this
+# size gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 600 * 1024
-_MARGIN_BYTES: Final = 256 * 1024  # what defaults and meta may add to a value of the largest size
+# Validation adds defaults and metadata to a value, so a validated value may exceed ``max_value_bytes`` by this much.
+_MARGIN_BYTES: Final = 256 * 1024
 
-_Items = dict[tuple[str, str], Raw]  # by owner and path
+# Validated values as JSON. The key is the event that a value belongs to (its "owner"), and the value's path in it.
+_Items = dict[tuple[str, str], Raw]
 
 
 class _ItemTooLarge(InvalidValue):
@@ -38,7 +41,7 @@ class Decoded:
         self._stored: _Items = {}
 
     def get(self, key: tuple[str, str]) -> Any:
-        """Return a copy of an item, or None."""
+        """Return a copy of the validated value with this key, or None if none is recorded."""
         text = self.unstored.get(key) or self._stored.get(key)
         return None if text is None else msgspec.json.decode(text)
 
@@ -49,20 +52,21 @@ class Decoded:
                 self.unstored.pop((owner, path), None)
 
     def for_entry(self, events: Sequence[Event]) -> dict[str, dict[str, Raw]]:
-        """Return the unstored items that fit into an entry with these events."""
+        """Return the validated values that are not stored yet, as many as fit into a journal entry with ``events``."""
         items: dict[str, dict[str, Raw]] = {}
         for owner, path in self._fitting(events):
             items.setdefault(owner, {})[path] = self.unstored[owner, path]
         return items
 
     def fit(self, events: Sequence[Event]) -> bool:
-        """Return whether an entry with these events has room for all unstored items."""
+        """Return whether a journal entry with ``events`` has room for all validated values not yet stored."""
         return not self.unstored or len(list(self._fitting(events))) == len(self.unstored)
 
     def _fitting(self, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
-        """Yield the keys of the unstored items that fit into an entry with these events.
+        """Yield the keys of the unstored validated values that fit into a journal entry with ``events``.
 
-        The newest come first, so that an event is stored with its items: after a crash, its validation could fail.
+        The newest values come first, so that they are stored in the same entry as their event. Otherwise a replay after
+        a crash would have to validate the event again, which could fail.
         """
         room_bytes = MAX_ENTRY_BYTES - len(msgspec.json.encode(events)) if self.unstored else 0
         for count, (key, text) in enumerate(reversed(self.unstored.items())):
@@ -73,7 +77,10 @@ class Decoded:
 
 
 class OwnMemo(NamedTuple):
-    """The :class:`~raftq.jobs.serialization.codec.Memo` of one event."""
+    """Reads and records the validated values of one journal event, which ``owner`` names.
+
+    It implements the codec's ``Memo`` protocol.
+    """
 
     decoded: Decoded
     owner: str
@@ -87,13 +94,18 @@ class OwnMemo(NamedTuple):
         return self._replace(prefix=self.prefix + prefix)
 
     def put(self, path: str, item: Any) -> None:
-        """Add an item. Raise ``InvalidValue`` if it is too large to store, because replays depend on it."""
+        """Record a validated value.
+
+        If it is too large to store, raise ``InvalidValue``. Skipping it would be unsafe, because replays must get the
+        same value.
+        """
         path = self.prefix + path
         try:
             text = to_raw(item, sys.maxsize)
             size_bytes = len(to_raw(path, sys.maxsize)) + len(text)
         except InvalidRequest:
-            # The item is not valid JSON, for example with a default of infinity. So each replay validates it again.
+            # The value cannot be stored as JSON, for example because a field defaults to infinity. Skip it, so that
+            # each replay validates it again.
             return
         if size_bytes > self.max_value_bytes + _MARGIN_BYTES:
             raise _ItemTooLarge(
@@ -112,5 +124,5 @@ def check_validated_size(codec: Result, done: Done, max_value_bytes: int) -> Non
         codec.decode_result(msgspec.json.decode(done.result), done.meta, memo)
     except _ItemTooLarge as error:
         raise TooLarge(str(error)) from None
-    except TypeError:  # the machine reports a mismatch as changed code
+    except TypeError:  # ignore a type mismatch here; ``WorkflowMachine`` reports it later
         return

@@ -56,7 +56,7 @@ from raftq.workflows.values import to_raw
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
-# The options that a signal's request can carry; see ``WorkflowHandle._start``.
+# The options that ``with_start`` allows. It starts a workflow through a signal request, which has only these fields.
 _START_OPTIONS: Final = {"key", "delay_s", "priority", "group", "keep_ms", "expires_ms"}
 
 
@@ -184,7 +184,7 @@ class WorkflowSpec(JobSpec):
     def final_insert(self, insert: Insert) -> Insert:
         """Return the insert for a workflow. Unlike a failed job, a failed workflow keeps its key for a requeue.
 
-        Only ``replace=True`` replaces it.
+        So a new workflow replaces a failed one with the same key only if it is enqueued with ``replace=True``.
         """
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
@@ -225,10 +225,11 @@ class WorkflowSpec(JobSpec):
 
     def body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
         """Decode the arguments, and return a function that begins the body. Raises CodeChanged or Reject."""
-        # Copy the parents' results, because the body may change them before the start event is stored.
+        # ``start.parents`` has the results of the jobs that were passed as arguments. Copy them, because the body may
+        # change them before the start event is stored.
         parents = deepcopy(start.parents)
-        # A job argument may be decoded as several types, each with its own memo. The types are numbered rather than
-        # named, so that the memos survive the renaming of a class.
+        # A job that is passed as an argument may be decoded as several types, and the journal records the validated
+        # value for each. The records name a type by number, so that they stay valid if its class is renamed.
         types: dict[str, dict[str, int]] = {}
 
         def decode(type_: Any, value: Any) -> Any:
@@ -270,7 +271,10 @@ class WorkflowSpec(JobSpec):
         return begin
 
     def _encode_result(self, result: object, max_bytes: int) -> dict[str, Any]:
-        """Return the fields of a result. This is part of the body, so that a failure runs the undos."""
+        """Encode the workflow's result.
+
+        This runs as part of the body, so that a result that cannot be stored fails the workflow and triggers its undos.
+        """
         try:
             fields = results.encode(self.arguments, result)
             to_raw(fields, max_bytes)
@@ -280,7 +284,9 @@ class WorkflowSpec(JobSpec):
         return fields
 
     def check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
-        """Return the ids of the failed children that this code would resume.
+        """Replay a journal to check that this code can continue it.
+
+        Return the ids of the failed child workflows that continuing would resume.
 
         Raises:
             CodeChanged: this code could not continue the workflow.

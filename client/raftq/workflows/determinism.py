@@ -15,7 +15,8 @@ from types import FunctionType, ModuleType
 from typing import Any, Final
 
 _CLOCK: Final = "flow.now()"
-# What to use instead, by the name of a function in its module. "*" stands for all functions of the module.
+# Maps each nondeterministic function to the replacement that the warning suggests. "*" matches all functions of a
+# module.
 _REPLACEMENTS: Final = {
     **dict.fromkeys(["time.time", "time.time_ns", "time.monotonic", "time.perf_counter"], _CLOCK),
     **dict.fromkeys(["datetime.now", "datetime.utcnow", "datetime.today", "date.today"], _CLOCK),
@@ -35,7 +36,10 @@ class NondeterminismWarning(UserWarning):
 
 
 def warn_about_nondeterminism(body: Any) -> None:
-    """Issue a :class:`NondeterminismWarning` at each such call in ``body``. Does nothing without its source."""
+    """Issue a ``NondeterminismWarning`` for each call in ``body`` of a function in ``_REPLACEMENTS``.
+
+    Nothing happens if the source code of ``body`` is unavailable.
+    """
     functions = [inspect.unwrap(body)]
     for function in functions:
         for line, callee in _calls_of(function):
@@ -54,7 +58,10 @@ def warn_about_nondeterminism(body: Any) -> None:
 
 
 def _calls_of(function: Any) -> Iterator[tuple[int, Any]]:
-    """Yield the line and the callee of each call whose callee is a global or captured name, or an attribute of one."""
+    """Yield the line number and the called object for each call in a function's source.
+
+    Only global names, closure variables and their attributes can be resolved, so other calls are skipped.
+    """
     try:
         lines, first_line = inspect.getsourcelines(function)
         definition: Any = ast.parse(textwrap.dedent("".join(lines))).body[0]
@@ -91,6 +98,6 @@ def _name_of(callee: Any) -> str:
     owner = getattr(callee, "__self__", None)
     if isinstance(owner, type):
         return f"{owner.__name__}.{callee.__name__}"
-    # The functions of ``random`` are methods of a hidden instance.
+    # The functions of ``random`` are methods of a hidden instance, so take a method's module from its instance's class.
     is_method = owner is not None and not isinstance(owner, ModuleType)
     return f"{type(owner).__module__ if is_method else callee.__module__}.{callee.__name__}"

@@ -40,7 +40,8 @@ DEADLOCKED: Final = (
     " but for something else, such as a lock that other workflows share"
 )
 TIMED_OUT: Final = "it has reached its timeout"
-# A child with a longer journal cannot be resumed, because its copy must fit into a request beside its parent's entry.
+# Limits on the journal of a failed child workflow that can still be resumed. Resuming copies the whole journal, in the
+# same request that appends an entry for the parent workflow.
 MAX_RESUMED_ENTRIES: Final = 900
 MAX_RESUMED_BYTES: Final = 2**20
 _FINAL_CHILD: Final = (
@@ -51,10 +52,10 @@ _FINAL_CHILD: Final = (
 
 
 class Endings:
-    """Builds the commits for one claim of a task.
+    """Builds the final commit of one claim of a workflow.
 
-    If an inbox message has come since the last read, the cluster wakes the task instead of suspending it, or refuses to
-    end it.
+    Each commit says how far the worker has read the workflow's inbox. If a newer message has arrived, the cluster does
+    not let the workflow sleep or end, so that the message is not missed.
     """
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal) -> None:
@@ -92,7 +93,8 @@ class Endings:
     def _header_after(self, change: Change) -> Mapping[str, Any] | None:
         """Return the job header to store with a change, or None to keep the current header.
 
-        This adds the progress, and clears the ``incompatible_since`` mark unless the workflow is still incompatible.
+        The header gets the new progress. Its field ``incompatible_since`` is removed, unless the change says that the
+        worker's code still does not match the workflow.
         """
         header = change.job_header
         if header is None and change.reason_code != "incompatible":
@@ -118,11 +120,15 @@ class Endings:
         return wire.StuckReason(code, truncate(text), since)
 
     def code_changed(self, error: CodeChanged, machine: WorkflowMachine, now_ms: int) -> Completion:
-        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
+        """Release a workflow whose journal does not match this code, so that a worker with other code can claim it.
+
+        If no worker's code has matched for an hour, dead-letter the workflow instead.
+        """
         task = self._task
         advice = self._advice_for_mismatch(error, machine)
         problem = self._problem("code_changed", str(error), now_ms)
-        # Count from the last entry at the earliest: its worker had matching code, but may not have cleared the problem.
+        # The mismatch cannot be older than the last journal entry, whose worker had matching code. That worker may have
+        # left an older problem in the status, so move the start time forward.
         problem.since = max(problem.since, machine.entries[-1].time if machine.entries else 0)
         if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
             err = truncate(
@@ -140,14 +146,18 @@ class Endings:
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
-            # Keep the expired leases, which may be the only evidence that the task has run as a plain job.
+            # Keep the count of expired leases. It may be the only evidence that the task has already run as a plain
+            # job, and so must not start again as a workflow.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )
         return self._journal.completion(self._ending("released", change))
 
     def _advice_for_mismatch(self, error: CodeChanged, machine: WorkflowMachine) -> str:
-        """Return a line with the fork that reuses only what this code understands, or "" if none would work."""
+        """Return a line for the error message that suggests a ``raftq fork`` command, or "" if no fork would work.
+
+        The suggested fork reuses only the steps that match this code.
+        """
         if self._task.parent or not machine.has_started() or unfinished_undo(machine.entries):
             return ""
         step = last_without_obstacle(machine.entries, error.step or machine.command_count + 1)
@@ -160,7 +170,7 @@ class Endings:
         return self._journal.completion(self._ending("done", change))
 
     def end(self, machine: WorkflowMachine, now_ms: int) -> Completion:
-        """Store the outcome of a workflow that is over, or begin its next journal."""
+        """Return the commit for a workflow whose body has finished, failed, been cancelled or asked for a restart."""
         assert machine.outcome is not None
         state, value = machine.outcome
         if state == "restarted" and not machine.is_cancel_requested:
@@ -180,11 +190,12 @@ class Endings:
     def _fail(self, machine: WorkflowMachine, error: BaseException, now_ms: int) -> Completion:
         """Dead-letter a failed workflow. If it is a child, the cluster ends it instead.
 
-        The last entry says what a requeue repeats.
+        The commit appends a final journal entry, which lists the failed steps and children that a requeue would retry.
         """
         task = self._task
         failure = machine.failure(error)
-        # Begin the error with the step's name, without arguments, because failures are grouped by that beginning.
+        # Begin the error with the step's name, without its arguments. Failures are grouped by the start of their error
+        # text, so all failures of one step then appear together.
         step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
         code: ReasonCode = "failed"
@@ -215,7 +226,8 @@ class Endings:
     def _restart(self, machine: WorkflowMachine, call: Insert, now_ms: int) -> Completion:
         """Return the commit that restarts the workflow with the arguments of ``call`` and a new journal.
 
-        The progress stays until the next claim, because the sender of the last update may be about to read it.
+        The task keeps its ``flow.progress`` until the next claim, because a client whose update was just answered may
+        be about to read that progress.
         """
         of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(self._task.job_header, *of_old_run)

@@ -59,7 +59,8 @@ T = TypeVar("T")
 LONG_ENTRIES: Final = 500
 LONG_BYTES: Final = 16 * 2**20
 MAP_CONCURRENCY: Final = 100
-MAX_PROGRESS_BYTES: Final = 32 * 1024  # as JSON; enough for a draft that a person has to approve
+# The size limit for ``flow.progress`` as JSON. It is large enough to show, say, a draft text that awaits approval.
+MAX_PROGRESS_BYTES: Final = 32 * 1024
 _SCALARS: Final = (str, int, float, bool, type(None))
 
 _log = logging.getLogger("raftq.worker")
@@ -84,7 +85,10 @@ NO_OPTIONS: Final = StepOptions()
 
 
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger that is silent during replay, and while the body unwinds because the workflow leaves its worker."""
+    """A logger that is silent during replay.
+
+    It is also silent while the worker closes a waiting body, which runs the body's ``finally`` blocks.
+    """
 
     def __init__(self, name: str, machine: WorkflowMachine) -> None:
         super().__init__(logging.getLogger(name))
@@ -299,7 +303,8 @@ class AsyncFlow(BaseFlow):
         check_replier: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(machine, workflow, options)
-        # For a ``def`` body, replies to updates come from the body's thread, so they need a different caller check.
+        # Checks that only the body replies to an update. A ``def`` body runs in its own thread, so it passes a check
+        # that replaces ``_check_caller``.
         self._check_replier = check_replier
 
     @overload
@@ -494,7 +499,7 @@ class AsyncFlow(BaseFlow):
         *,
         return_exceptions: bool,
     ) -> list[Any]:
-        """Replace each item in ``results`` with its result."""
+        """Run a child for each item. ``results`` initially holds the items, and each is replaced by its result."""
         self._check_caller()
         concurrency = self._machine.concurrency_of(f"{function.queue} {len(results)}", concurrency)
         remaining = iter(enumerate(results))
@@ -623,7 +628,8 @@ class AsyncFlow(BaseFlow):
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
             machine.receiving_tasks[task] = received
-            # If this receive races other futures, treat it as having ended when its signal arrived.
+            # Backdate this task's end to the signal's arrival. If the body asks which of several futures ended first,
+            # the arrival then decides.
             task.ended_in = received.arrival
         signal = next(signal for signal in signals if signal.name == received.signal.name)
         value = received.value
@@ -678,12 +684,13 @@ class AsyncFlow(BaseFlow):
         purpose = SIGNAL_TIMEOUT + names[0]
         if timeout is not None:
             return machine.timer(self._time_after(timeout), purpose)
-        # During replay, use a placeholder, because an earlier release may have had a timeout here that has expired.
+        # This code has no timeout here, but the release that wrote the journal may have had one. So during replay,
+        # return a placeholder timer, which fires only if the journal says that the timeout expired.
         return machine.placeholder(purpose) if machine.is_replaying else None
 
 
 class RunningBody(NamedTuple):
-    """What an adapter needs of the workflow in whose body it runs."""
+    """The parts of a running workflow that an adapter for another library needs when the body calls it."""
 
     flow: AsyncFlow
     machine: WorkflowMachine
@@ -691,7 +698,7 @@ class RunningBody(NamedTuple):
 
 
 running_body: Final = ContextVar[RunningBody | None]("raftq_body", default=None)
-"""Set in the body of an ``async def`` workflow, for adapters."""
+"""The running ``async def`` workflow, so that adapters for other libraries can find it. None outside of a body."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 
@@ -700,7 +707,10 @@ def _is_mutable_json(value: object) -> bool:
 
 
 def _copy_of(value: Any) -> Any:
-    """Copy a JSON argument, because a replay would not repeat what a step changes in it."""
+    """Copy a step's argument, so that the step cannot change the body's value.
+
+    A replay skips the step, and so would not repeat such a change. A value that cannot be copied is returned as it is.
+    """
     with suppress(TypeError):
         return copy_of(value)
     return value
@@ -727,7 +737,10 @@ def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
 
 
 def _check_step(function: Any, pool: str, advice: str = "") -> Any:
-    """Return the plain function of a step. Raise if a workflow in the pool ``pool`` cannot run it as a step."""
+    """Check that ``function`` can be a step, and return it without ``partial`` or job wrappers.
+
+    ``pool`` is the worker pool of the calling workflow.
+    """
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, JobFunction):

@@ -13,13 +13,17 @@ from raftq.wire.journal.entries import Forked, JournalEntry, Row
 from raftq.wire.journal.forks import answered_in
 from raftq.workflows.matching import C, is_optional
 
-_ANSWER: Final = "answer"  # the kind under which answers to updates are counted, like commands
+# ``ForkPoint`` counts commands by kind and name. It counts answers to updates in the same way, with this as their kind.
+_ANSWER: Final = "answer"
 
 
 class ForkPoint(Generic[C]):
-    """Tracks the fork point during a replay, and calls ``on_pass`` with its entry when the body passes it.
+    """Detects the fork point: where a fork's replay has repeated all that it reuses from the original workflow.
 
-    ``pending`` returns the commands not yet recorded. ``is_answered`` takes the number of an update.
+    At that point, ``on_pass`` is called with the current journal entry.
+
+    ``pending()`` returns the commands that the body has asked for, but that no entry has recorded yet.
+    ``is_answered(number)`` returns whether the body has answered the update with that number.
     """
 
     def __init__(
@@ -29,16 +33,16 @@ class ForkPoint(Generic[C]):
         is_answered: Callable[[str], bool],
     ) -> None:
         self.is_passed = False
-        """Whether the body is between the fork point and ``Forked``."""
+        """Whether the body has passed the fork point, and has not yet been given the journal's ``Forked`` event."""
         self.asked: list[C] = []
-        """The commands that were pending at the fork point, if that is in the current entry."""
+        """The commands that were asked for but unrecorded at the fork point. Reset when the next entry is replayed."""
         self._on_pass = on_pass
         self._pending = pending
         self._is_answered = is_answered
-        # The rest of the journal while the fork point is ahead, and otherwise empty.
+        # While the fork point is still ahead, the journal from the entry that contains it. Otherwise empty.
         self._entries: Sequence[JournalEntry] = ()
         # The commands and answers that are still to come before the fork point. They are counted by kind and name,
-        # which no compatible code change alters.
+        # because those stay the same in all code that can replay the journal.
         self._missing = Counter[tuple[str, str]]()
         self._recorded_patches: list[str] | None = None
 
@@ -50,7 +54,8 @@ class ForkPoint(Generic[C]):
 
     def _expect(self, entries: Sequence[JournalEntry]) -> None:
         self._entries = entries
-        # If an earlier fork point still awaits its ``Forked``, ``leave`` calls this method again then.
+        # A fork of a fork has several fork points. If the previous one still waits for its ``Forked`` event, do nothing
+        # yet: ``leave`` calls this method again at that event.
         if entries and not self.is_passed:
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)
@@ -61,11 +66,11 @@ class ForkPoint(Generic[C]):
             self.note(*[command.row for command in self._pending() if not is_optional(command.row)])
 
     def note(self, *rows: Row) -> None:
-        """Count commands that the body has asked for."""
+        """Tick off commands that the body has asked for. The fork point is reached when nothing is missing."""
         self._count((row.kind, row.name) for row in rows)
 
     def note_answer(self, number: str) -> None:
-        """Count the answer to an update."""
+        """Tick off the body's answer to an update. The fork point is reached when nothing is missing."""
         self._count([(_ANSWER, number)])
 
     def _count(self, keys: Iterable[tuple[str, str]]) -> None:
@@ -75,7 +80,11 @@ class ForkPoint(Generic[C]):
                 self.reach()
 
     def reach(self) -> None:
-        """Pass the fork point, if one is expected. At the latest, that happens at the end of its entry."""
+        """Record that the replay has repeated all that the fork reuses, and call ``on_pass``.
+
+        This is also called after each replayed entry. It does nothing unless the entry has a fork point that is not yet
+        reached.
+        """
         if entries := self._entries:
             forked = (
                 entry for entry in entries[1:] if any(isinstance(e, Forked) for e in entry.events)
@@ -87,7 +96,11 @@ class ForkPoint(Generic[C]):
             self._on_pass(entries[0])
 
     def patched(self, name: str) -> bool:
-        """Return whether the code of the fork's first worker has this patch."""
+        """Return the result of ``flow.patched(name)`` just after the fork point.
+
+        The first worker that runs the fork gets True, and records its patches. Later replays get True only for those
+        patches.
+        """
         return self._recorded_patches is None or name in self._recorded_patches
 
     def leave(self) -> None:

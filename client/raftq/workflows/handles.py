@@ -42,11 +42,12 @@ V = TypeVar("V")
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
-_MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signal
+# A sender's ``wait=0`` is raised to this, because the node reports a signal's state only if the request waits.
+_MIN_WAIT_S: Final = 0.001
 
 
 class Replayable(Protocol):
-    """What a handle uses of a ``WorkflowSpec``, whose module imports this one."""
+    """The method of ``WorkflowSpec`` that a handle calls. Importing that class here would be circular."""
 
     def check_journal(self, entries: list[wire.JournalEntry], task: Task) -> Sequence[str]: ...
 
@@ -158,7 +159,8 @@ class WorkflowHandle(Job[R_co]):
     ) -> DeliveryReply:
         """Send a signal or an update, and return the node's reply.
 
-        With ``wait``, raise unless the body has consumed it. Without ``wait``, a missing workflow raises ``NotFound``.
+        With ``wait``, raise unless the body has received the signal. Without ``wait``, a missing workflow raises
+        ``NotFound``.
         """
         name = signal.name
         if not all(isinstance(text, str) for text in (name, id_, by)):
@@ -178,7 +180,7 @@ class WorkflowHandle(Job[R_co]):
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())
-        # In a test, no worker runs while the sender waits. So send the signal, run the workflow here, and ask again.
+        # With ``InMemoryApp``, no worker runs while the sender waits. So send, run the workflow here, and ask again.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
             start = self._start()
@@ -214,7 +216,8 @@ class WorkflowHandle(Job[R_co]):
             priority=insert.priority,
             group=insert.group,
             keep_ms=UNSET if insert.keep is None else duration_ms(insert.keep),
-            # Send even 0 ("never"), because the node would otherwise use the value in the function's record.
+            # Send 0 ("never expires") explicitly. Without this field, the node would apply the default expiry that is
+            # registered for the function.
             expires_ms=duration_ms(insert.expires or 0),
         )
 
@@ -288,7 +291,7 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await read_journal(client, task.id)
-        # ``Reject`` means that a validator refuses the arguments, which is not an incompatibility of the code.
+        # Ignore ``Reject``: it means that a validator refuses the arguments, not that the code is incompatible.
         with suppress(Reject):
             cast(Replayable, spec_of(self.function)).check_journal(entries, task)
 

@@ -29,12 +29,13 @@ from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
-# The size limit for an entry's events, which the last event may exceed. A node accepts an entry of up to 1 MiB more
-# than the largest value.
+# A journal entry takes events until their size exceeds this limit, so its last event may be as large as any value. The
+# entry still fits, because a node accepts entries of up to 1 MiB more than its limit for one value.
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
 # How long an append is retried while the store is full. Then the worker releases the workflow.
 FULL_STORE_WAIT_S: Final = 10.0
-FULL_STORE_PAUSE: Final = "1m"  # the delay before the steps of a refused entry run again
+# How long a workflow pauses if a full store has refused its entry. The steps whose results were lost then run again.
+FULL_STORE_PAUSE: Final = "1m"
 NO_ROOM: Final = "the store had no room for the result of"
 # The maximum number of steps that the ``NO_ROOM`` error names, because a full store accepts only a short error.
 MAX_NAMED_RESULTS: Final = 10
@@ -76,10 +77,11 @@ async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list
 
 
 async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]:
-    """Return the entries of the first page of a journal, and of all later ones."""
+    """Return the encoded journal entries of ``page`` and of all following pages, which are fetched here."""
     texts: list[Raw] = []
     while True:
-        if page.position == page.start:  # the workflow may have restarted meanwhile
+        # If a page begins at the journal's start, the workflow may have restarted. So drop the entries read so far.
+        if page.position == page.start:
             texts.clear()
         texts += [record.value or Raw() for record in page.records]
         if (position := page.position + len(page.records)) >= page.end:
@@ -90,8 +92,9 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
 class Draft(NamedTuple):
     """An entry to append, with everything that is stored in the same transaction.
 
-    ``message_count`` is the number of inbox messages that it consumes. ``inserts`` are its children, ``changes`` free
-    their keys, and ``appends`` are the journals of resumed children.
+    ``message_count`` is the number of inbox messages that the entry consumes. ``inserts`` create the child tasks that
+    the entry starts. ``changes`` free the keys of those children from older tasks. ``appends`` copy the journals of
+    failed children to the new children that resume them.
     """
 
     entry: wire.JournalEntry
@@ -104,7 +107,11 @@ class Draft(NamedTuple):
 
 
 class Bookmark(NamedTuple):
-    """The position and text of the last entry of the journal named ``run``, and the journal's size at that point."""
+    """Identifies a journal's last entry, so that a later claim can continue to read from there.
+
+    ``run`` names the journal, ``position`` and ``text`` belong to the entry, and ``size_bytes`` is the journal's size
+    including the entry.
+    """
 
     run: str
     position: int
@@ -113,7 +120,7 @@ class Bookmark(NamedTuple):
 
 
 class Journal:
-    """Reads and writes the logs of one workflow during one claim.
+    """Reads and writes the journal and the inbox of one workflow during one claim.
 
     Its methods raise ``Snooze`` if the claim cannot go on: the task is lost or deleted, its journal is not the one that
     this worker has replayed, or the store is full.
@@ -125,19 +132,22 @@ class Journal:
         self.run = ""
         self.length = self.size_bytes = 0
         self.unread = 0
-        """How many records the inbox had at the last read, less those that entries have taken since."""
+        """The number of inbox messages at the last read, minus those that journal entries have consumed since."""
         self.only_signals: tuple[str, ...] | None = None
-        """The ``Append.only_signals`` of the next appends, which limits the signals that the node accepts."""
-        self.has_stream = False  # whether an earlier claim has emitted
+        """Tells the node, with each append, which signal names to accept for this workflow. None means all."""
+        self.has_stream = False  # whether an earlier claim has written to the output stream
         self.last_status = wire.Waits()  # the status that was stored before this claim
         self.unstored_attempts: dict[int, str] = {}
-        """By step, the names of the attempts that count as failed if the store refuses their results."""
+        """The labels of step attempts whose large results are not stored yet, by step number.
+
+        If a full store refuses the results, these attempts count as failed.
+        """
         self._services = services
         self._task = task
         self._stream_writer = stream_writer
         self._start = self._end = self._inbox_start = 0
         self._deferred: tuple[Draft, Draft] | None = None
-        self._last_text = b""  # of the last entry that this claim has appended
+        self._last_text = b""  # the JSON of the last entry that this claim has appended
 
     async def read(self) -> tuple[list[wire.JournalEntry], list[LogRecord]]:
         """Return the entries, and the oldest inbox messages."""
@@ -156,11 +166,17 @@ class Journal:
         return [wire.decode_entry(text) for text in texts], messages
 
     def ends_with_large_entry(self) -> bool:
-        """Return whether the last entry that this claim has appended is large, and none is deferred."""
+        """Return whether the journal ends with a large entry from this claim.
+
+        Return False if a further entry is waiting to be stored by the claim's final commit.
+        """
         return self._deferred is None and len(self._last_text) > wire.MAX_PAYLOAD_BYTES
 
     def bookmark(self) -> Bookmark | None:
-        """Return the last entry that this claim has appended or deferred, if there is one."""
+        """Return a bookmark for the last entry of this claim, or None if the claim has no entry.
+
+        That entry may still be waiting to be stored by the claim's final commit.
+        """
         if self._deferred is not None:
             text = msgspec.json.encode(self._deferred[0].entry)
             return Bookmark(self.run, self._end, text, self.size_bytes + len(text))
@@ -188,11 +204,14 @@ class Journal:
         return texts, logs.inbox.records
 
     def step_in_stream(self, number: int) -> str:
-        """Return a step's name in the stream. After a restart, it has a prefix, because step numbers begin again."""
+        """Return the label of a step in the output stream.
+
+        Step numbers begin again after a restart, so the label then also has the start position of the new journal.
+        """
         return f"{self._start}.{number}" if self._start else str(number)
 
     async def read_inbox(self) -> list[LogRecord]:
-        """Return the oldest inbox messages: ``unread`` records, unless they exceed a page."""
+        """Return one page of the oldest inbox messages, and set ``unread`` to the total number in the inbox."""
         inbox = (await self._read_inbox(self._inbox_start)).inbox
         self.unread = inbox.end - inbox.start
         return inbox.records
@@ -254,8 +273,8 @@ class Journal:
     async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
         """Commit an entry with the task's new progress, if any. Return the error, or None.
 
-        If the progress does not fit into the store, commit the entry alone, unless it has a reply to an update: the
-        sender is promised the progress with the reply.
+        If the store has no room for the progress, commit the entry without it. An entry with a reply to an update fails
+        instead, because the update's sender must be able to read the progress as soon as it has the reply.
         """
         error: Exception | None = None
 
@@ -298,8 +317,8 @@ class Journal:
     def _pause_for(self, error: Overloaded) -> Snooze:
         text = "task %s of %s is released for %s, and then repeats what it could not store: %s"
         _log.warning(text, self._task.id, self._task.queue, FULL_STORE_PAUSE, error)
-        # The machine is ahead of the journal, and is discarded. So name the refused attempts in the task's error, from
-        # which the next claim records them as failed.
+        # The refused results exist only in memory, and are lost with this claim. So name their attempts in the task's
+        # error. The next claim reads that error, and records those attempts as failed.
         if names := list(self.unstored_attempts.values())[:MAX_NAMED_RESULTS]:
             return ResultsRefused(f"{NO_ROOM} {', '.join(names)}", FULL_STORE_PAUSE)
         return Snooze(FULL_STORE_PAUSE)
@@ -307,12 +326,15 @@ class Journal:
     # --- the end of the claim -------------------------------------------------------------------
 
     def defer(self, draft: Draft, fallback: Draft) -> None:
-        """Leave the last entry to :meth:`completion`. ``fallback`` is that entry without its children."""
+        """Save an entry to be stored by the claim's final commit, instead of appending it now.
+
+        If that commit is refused, ``fallback`` is appended instead: the same entry, but without starting any children.
+        """
         self._deferred = draft, fallback
 
     @property
     def seen(self) -> int:
-        """The end of the inbox at the last read."""
+        """The position at which the inbox ended when this worker last read it."""
         return self._inbox_start + self.unread
 
     def completion(
@@ -322,7 +344,10 @@ class Journal:
         *,
         is_restart: bool = False,
     ) -> Completion:
-        """Add the deferred entry and ``entries`` to the claim's final commit. A restart also drops the old journal."""
+        """Add journal entries to the claim's final commit: first the one saved by ``defer``, and then ``entries``.
+
+        With ``is_restart``, the commit also deletes the old journal.
+        """
         task = self._task
         parts = Modification() if self._deferred is None else self._parts(self._deferred[0])
         if self._deferred is not None and (chunks := self._deferred[0].chunks):
@@ -347,8 +372,8 @@ class Journal:
                 # Send the cancellation without the entry, so that the full store accepts it.
                 return self.completion(ending)
             if isinstance(error, DependencyError) and ending.kind != "released":
-                # Refuse further signals. Otherwise a steady stream of them would make each attempt to end the workflow
-                # fail.
+                # A workflow cannot end if a signal has arrived since its last read. So refuse further signals, or a
+                # steady stream of them could keep it from ever ending.
                 self.only_signals = ()
             await self.append(draft)
         elif isinstance(error, Overloaded):

@@ -24,8 +24,10 @@ from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 
 # The maximum number of callbacks after one event. More means that the body loops without waiting.
 MAX_CALLBACKS: Final = 1_000_000
-MAX_TIME_S: Final = 1e11  # the latest time of a timer, because some libraries pass infinity
-# How often to try to close a coroutine, which can await again while it is being closed, as ``TaskGroup`` does.
+# Timers are capped at this Unix time, because some libraries schedule a timer for infinity.
+MAX_TIME_S: Final = 1e11
+# How many times to try to close a coroutine. One try may not be enough, because cleanup code, such as that of
+# ``TaskGroup``, can await again.
 _CLOSE_TRIES: Final = 10
 # The names of the stack frames of ``asyncio.as_completed``, before and since Python 3.13.
 _AS_COMPLETED: Final = ("as_completed", "_AsCompleted")
@@ -36,7 +38,7 @@ _log = logging.getLogger("raftq.worker")
 
 
 class _Unwind(BaseException):
-    """Replaces GeneratorExit in a body that uses async generators.
+    """Raised instead of GeneratorExit to close a workflow's body that uses async generators.
 
     Before Python 3.13, GeneratorExit is not raised inside an awaited async generator. A generator that does get it may
     simply return, and the code that iterates over it would then keep running.
@@ -47,7 +49,10 @@ class _Ordered(asyncio.Future[Any]):
     """The base of the body's futures and tasks. Their hashes and order of completion are the same in each replay."""
 
     ended_in: float = math.inf
-    """The number of the :meth:`BodyLoop.run` call in which the future has ended. Calls follow the journal's order."""
+    """When the future ended, as a count of ``BodyLoop.run`` calls; infinity until then.
+
+    Those calls follow the journal's events, so futures end in the same order in each replay.
+    """
     _serial: int
     _observers = 0
 
@@ -89,7 +94,8 @@ class _Ordered(asyncio.Future[Any]):
 class OrderedFuture(_Ordered):
     """A future of the body.
 
-    Optional futures, such as timeouts, are numbered separately, so that adding or removing one changes no other hash.
+    A future's hash is its serial number. A release may add or remove timeouts (``is_optional``), so they have a
+    separate series of numbers, and do not shift the hashes of other futures.
     """
 
     def __init__(self, loop: "BodyLoop", *, is_optional: bool = False) -> None:
@@ -117,7 +123,11 @@ _EventLoop: Any = asyncio.AbstractEventLoop
 
 
 class BodyLoop(_EventLoop):  # type: ignore[misc]
-    """Runs only within :meth:`run`. ``start_timer(at_ms, purpose)`` returns a future that the journal completes."""
+    """The event loop of a workflow's body, which runs callbacks only during a call of ``run``.
+
+    It has no clock. Instead, ``start_timer(at_ms, purpose)`` returns a future that completes when the journal says that
+    the timer has fired.
+    """
 
     def __init__(self, start_timer: Callable[[int, str], asyncio.Future[Any]]) -> None:
         self.now_ms = self.runs = 0
@@ -126,7 +136,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The unfinished tasks. The references are strong, so that garbage collection cannot affect a replay."""
         self._ready: deque[asyncio.Handle] = deque()
-        self._ended: list[tuple[_Ordered, Any]] = []  # for ``call_in_order_of_end``
+        # Ended futures with their callbacks, which ``call_in_order_of_end`` has scheduled.
+        self._ended: list[tuple[_Ordered, Any]] = []
         # The body's async generators, each with the task that has started it.
         self._generators = WeakKeyDictionary[AsyncGenerator[Any, Any], Any]()
         self._start_timer = start_timer
@@ -138,7 +149,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self.runs += 1
         outer = _get_running_loop()
         caller = None if outer is None else asyncio.current_task(outer)
-        # From Python 3.14 on, a thread has only one current task, whatever the loop.
+        # Suspend the outer loop's current task, because from Python 3.14 on, all loops of a thread share one current
+        # task.
         if outer is not None and caller is not None:
             _leave_task(outer, caller)
         hooks = sys.get_asyncgen_hooks()
@@ -169,7 +181,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         raise MisuseError("the workflow loops without waiting for a step, a timer or a signal")
 
     def call_in_order_of_end(self, future: _Ordered, callback: Any) -> None:
-        """Schedule the callback of an ended future. Callbacks from one loop iteration run in order of completion."""
+        """Schedule the callback of a future that has already ended.
+
+        Callbacks that are scheduled in the same loop iteration run in the order in which their futures ended.
+        """
         if not self._ended:
             self.call_soon(self._call_ended)
         self._ended.append((future, callback))
@@ -197,7 +212,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         _leave_task(self, task)
 
     def check_open(self) -> None:
-        """Raise if the loop is closed, to abort a ``finally`` block that runs as the workflow leaves this worker."""
+        """Raise if the loop is closed.
+
+        Closing a waiting body runs its ``finally`` blocks, and this keeps them from starting or awaiting any work.
+        """
         if self._is_closed:
             raise self._exit
 
@@ -221,7 +239,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        """Return a future instead of a ``TimerHandle``. Callers only cancel it."""
+        """Schedule a callback with a timer that the journal records.
+
+        The result is a future instead of a ``TimerHandle``. That works, because callers only use its ``cancel`` method.
+        """
         if self._is_closed:
             return self.create_future()
         purpose = "" if getattr(callback, "__name__", "") == _END_OF_SLEEP else ASYNCIO_TIMEOUT

@@ -47,17 +47,18 @@ from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
 from raftq.workflows.updates import Replies, size_of
 
-# The signal ids in one ``Seen`` event. This keeps the event about as small as the largest signal.
+# A restart carries the ids of received signals over in ``Seen`` events, with at most this many ids in each. That keeps
+# such an event about as small as the largest signal.
 _IDS_PER_EVENT: Final = 100
 _MAX_AWAITED: Final = 100  # the maximum number of awaited signals that an entry lists
 _MAX_DROPPED: Final = 20  # the maximum number of dropped signals whose errors an entry stores
-_MAX_REASON_CHARS: Final = 300  # the maximum length of each of those errors
-CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
+_MAX_REASON_CHARS: Final = 300  # the maximum length of a dropped signal's error
+CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as child tasks
 
-# Decodes a command's result, given as JSON types, with its meta and a memo.
+# Decodes the result of a step or child. It takes the JSON value, its metadata, and the record of earlier validations.
 Decode: TypeAlias = Callable[[Any, Any, Memo], Any]
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
-"""Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
+"""Decodes a workflow's arguments, and returns a function that begins its body. It can raise CodeChanged."""
 
 
 class ChildCancelled(Exception):  # noqa: N818 - public name
@@ -76,12 +77,13 @@ class Outcome(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """What an operator can do about a failed workflow."""
+    """Why a workflow has failed, and whether a requeue or only a fork can continue it."""
 
-    redo: wire.Redo  # the last event of its journal
-    source: str  # the name of the step or child that has raised its error, or ""
-    child: str  # the id of the child that has caused its error, or ""
-    needs_fork: bool  # whether a requeue would have no step to repeat
+    redo: wire.Redo  # the journal's final event, which lists what a requeue retries
+    source: str  # the name of the step or child that raised the workflow's error, or ""
+    child: str  # the id of the child that caused the workflow's error, or ""
+    # Whether only a fork can continue the workflow, because a requeue would have no step to retry.
+    needs_fork: bool
     has_undo_failed: bool
     has_final_child: bool  # a child workflow has failed, and cannot be resumed
 
@@ -89,7 +91,8 @@ class Failure(NamedTuple):
 class TakenSignal(NamedTuple):
     """A signal that a ``receive`` has taken.
 
-    ``number`` identifies it in the journal's metadata. ``arrival`` is the value of ``BodyLoop.runs`` when it arrived.
+    ``number`` identifies the signal in the journal, such as "3 approved" for the third signal named "approved".
+    ``arrival`` orders it among other events: it is the value of the counter ``BodyLoop.runs`` when the signal arrived.
     """
 
     signal: wire.Signal
@@ -99,10 +102,11 @@ class TakenSignal(NamedTuple):
 
 
 class Command(OrderedFuture):
-    """A step, a timer or a child. ``action`` tells the runner what to do."""
+    """The future of a step, timer or child that the body has asked for. ``action`` tells the runner what to do."""
 
     number = 0
-    first_number = 0  # the original number; a requeue gives the command a new ``number``
+    # The command's first number in the journal. It stays the same when a requeue assigns a new ``number``.
+    first_number = 0
     key = ""  # the idempotency key
     # The JSON of a step's result and its decoded value, so that the worker that ran the step need not decode it again.
     known_result: tuple[msgspec.Raw, Any] | None = None
@@ -113,17 +117,21 @@ class Command(OrderedFuture):
     must_stop = False
     # Why the node has refused to insert the child. This is cleared once the journal has recorded it.
     refusal: wire.StoredError | None = None
-    can_resume = False  # whether it is a failed child workflow that a requeue can continue
+    # Whether this command is a failed child workflow that a requeue of its parent can continue.
+    can_resume = False
     resumes = ""  # the id of the failed child that this command resumes after a requeue
     was_undone = False  # whether it is a failed step whose undo has run nevertheless
-    is_fixed = False  # whether a timer is for a date, which a fork does not move
-    is_placeholder = False  # whether a timer exists only during replay
+    # Whether this timer is for an absolute date. A fork postpones other timers, but not such a timer.
+    is_fixed = False
+    # Whether this timer stands in, during replay, for a timeout that the journal may have but the current code lacks.
+    is_placeholder = False
     cancelled_at = 0  # the machine's ``event_count`` when the command was cancelled
     # For the timer of an asyncio timeout: the task that set it.
     task: asyncio.Task[Any] | None = None
-    handling: BaseException | None = None  # the error that this task was handling then
+    # The exception that ``task`` was handling when it set the timeout, if any.
+    handling: BaseException | None = None
     undo: Callable[[Any], "Command"] | None = None
-    # Returns the ``action`` of the undo step for a result, without creating a command.
+    # Takes this command's result, and returns how to call its undo directly. It is used if the result cannot be stored.
     prepare_undo: Callable[[Any], Any] | None = None
     undoing: "Command | None" = None  # the command of the undo step, once compensation has begun
 
@@ -150,7 +158,10 @@ class Command(OrderedFuture):
         return self.kind in CHILD_KINDS and bool(self.undo or self._machine.is_cancel_requested)
 
     def cancel(self, msg: Any = None) -> bool:
-        """Cancel the future at once, as cancel scopes expect. Work that may have begun stays open until it ends."""
+        """Cancel the future at once, as callers such as ``asyncio.timeout`` expect.
+
+        A step or child that may already be running stays in ``machine.open`` until its outcome is known.
+        """
         # An undo cannot be cancelled, because running it again would use another idempotency key.
         if self.row.undoes:
             return False
@@ -176,7 +187,7 @@ class WorkflowMachine:
 
     started_ms = 0  # when this task began the body
     restarted_ms = 0  # when the body called ``restart``
-    progress = b"null"  # as JSON
+    progress = b"null"  # the value of ``flow.progress``, as JSON
     outcome: Outcome | None = None
     is_cancel_requested = has_timed_out = is_replaying = False
     cancel_reason = ""
@@ -185,7 +196,7 @@ class WorkflowMachine:
 
     def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
         self.identity = identity
-        self._inferred = inferred  # see ``patch_inference``
+        self._inferred = inferred  # patches that apply although the journal lacks them
         self.id = identity.id  # while a copied journal is replayed, this is the original's id
         self.children = ChildCounts(self._unfinished_children)
         self.loop = BodyLoop(self.timer)
@@ -194,14 +205,14 @@ class WorkflowMachine:
         self._init_patches()
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
-        self.cancelled_timers: list[int] = []  # the numbers of those cancelled since the last entry
-        self.discarded: list[int] = []  # the steps whose output the runner has yet to mark as void
-        # For the metadata of the next entry.
+        self.cancelled_timers: list[int] = []  # timer numbers, since the last journal entry
+        self.discarded: list[int] = []  # steps whose streamed output is yet to be discarded
+        # The next four fields collect what the body has done since the last journal entry, for the next entry.
         self.read_signals: dict[str, str] = {}  # by signal number: why it was dropped, or ""
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
-        self._noted_waiting: list[list[str]] = []  # the last ``JournalEntry.waiting``
+        self._noted_waiting: list[list[str]] = []  # the awaited signal names, as last recorded
         self.fork_point = ForkPoint[Command](
             self._become_fork, lambda: self.pending, self.replies.is_closed
         )
@@ -209,7 +220,7 @@ class WorkflowMachine:
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entries: list[JournalEntry] = []  # the journal; a replay has reached ``entry_count``
         self.entry_count = self.event_count = self.command_count = 0
-        self.payload_bytes = 0  # of the results, signals and replies so far
+        self.payload_bytes = 0  # the total size of the results, signals and replies so far
         self._body = body
         self._seed = self._run_name = ""
         self._random: Random | None = None
@@ -218,16 +229,16 @@ class WorkflowMachine:
         self._main: asyncio.Task[None] | None = None
         self._maps_begun = Counter[str]()
         self._recorded_maps: dict[str, int] = {}
-        self._mismatch = ""  # a mismatch found inside the body; ``feed`` raises it as CodeChanged
+        self._mismatch = ""  # how the code differs from the journal; ``feed`` raises CodeChanged
         self._is_cancel_delivered = self._was_dead_lettered = False
-        self._stopped: list[Command] = []  # children that the held cancellation has stopped
-        self._overflow: Reject | None = None  # the error of a full journal
+        self._stopped: list[Command] = []  # stopped work to cancel together with the body
+        self._overflow: Reject | None = None  # set when the journal has reached its size limit
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see ``_until``
         self._is_draining = False
-        # The history that ``failure`` analyses. Times are values of ``event_count``.
+        # ``failure`` uses the remaining fields to find out why the workflow failed. Times are ``event_count`` values.
         self._failures: list[tuple[int, Command]] = []  # failed commands, with the time of failure
         self._raised: list[tuple[BaseException, Command]] = []
-        self._last_asked_at = 0  # when the body last asked for a recorded command, or replied
+        self._last_asked_at = 0  # when the body last began work or answered an update
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # the timer that has fired last
         self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # expired asyncio timeouts
@@ -236,30 +247,35 @@ class WorkflowMachine:
 
     @cached_property
     def log(self) -> AttemptLog:
-        """The body's log. A body can outlive a claim, so each claim redirects the log while it feeds new events."""
+        """The log to which the body's log records belong.
+
+        A cached body can outlive a claim. So whenever a claim gives the body new events, it redirects this log to its
+        own buffer.
+        """
         return AttemptLog(self.identity.id)
 
     def _init_patches(self) -> None:
-        # The patches of the entry that is being replayed. None means that every patch applies.
+        # The names for which ``flow.patched`` returns True in the entry that is being replayed. None means all names.
         self._recorded_patches: list[str] | None = None
         self._patches: dict[str, bool] = {}
         self._retired: set[str] = set()
 
     def _init_signals(self) -> None:
-        # The unread signals, by the value of ``loop.runs`` at their arrival.
+        # The unread signals, oldest first. The key is the value of the counter ``loop.runs`` at the signal's arrival.
         self._signals: dict[int, wire.Signal] = {}
         # The future of each waiting ``receive``, with the types of its signals by name.
         self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}
         self.replies = Replies()
         self.decoded = Decoded()
-        # The asyncio tasks that consist of a ``receive``, each with the signal that it has taken.
+        # The asyncio tasks that run nothing but a ``flow.receive`` call, each with the signal that the call has taken.
         self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}
-        # The identities of known signals, with the digests of their values. The most recently used comes last.
+        # For detecting duplicates: maps the ``identity()`` of each known signal to a digest of its value. The most
+        # recently used signal comes last.
         self._signal_ids: dict[str, str] = {}
         self._signals_taken = Counter[str]()  # how many signals of each name were read or dropped
-        # The merged ``JournalEntry.read`` of all replayed entries.
+        # By signal number: whether the replayed journal says that the body accepted the signal, or dropped it (False).
         self._recorded_signals: dict[str, object] = {}
-        # The numbers of the ``held_signals``, as far as the journal has recorded them.
+        # The numbers of the signals that the journal lists as taken by a ``receive`` that the body has not awaited.
         self._recorded_held: dict[str, bool] = {}
         self._dropped_ids: set[str] = set()
         self.dropped_names: set[str] = set()  # the names whose latest signal was dropped
@@ -269,14 +285,17 @@ class WorkflowMachine:
     # --- for the runner -------------------------------------------------------------------------
 
     def blank(self, inferred: Collection[str]) -> "WorkflowMachine":
-        """Return a new machine for the same task, in which these patches are True even if the journal lacks them."""
+        """Return a new machine for the same task, which has replayed nothing yet.
+
+        In it, ``flow.patched`` returns True for the names in ``inferred``, even if the journal has not recorded them.
+        """
         machine = WorkflowMachine(self._body, self.identity, inferred)
         machine.max_value_bytes = self.max_value_bytes
         return machine
 
     @property
     def declined_patches(self) -> list[str]:
-        """The names for which ``flow.patched`` has returned False, in that order."""
+        """The names for which ``flow.patched`` has returned False, in the order of the calls."""
         return [
             name for name, is_new in self._patches.items() if not (is_new or name in self._retired)
         ]
@@ -310,7 +329,11 @@ class WorkflowMachine:
         self._drop_placeholders()
 
     def _replay_commands(self, entry: JournalEntry, *, is_superseded: bool) -> None:
-        """Open the commands of an entry whose events the body has seen, and compare the code with its metadata."""
+        """Match the steps, timers and children that an entry has recorded with those that the body has asked for.
+
+        The body must already have been given the entry's events. Raise CodeChanged if it has not done what the entry
+        says.
+        """
         replayed = self.with_metadata(JournalEntry(entry.time))
         has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
         timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
@@ -318,13 +341,14 @@ class WorkflowMachine:
             command = timers.get(index) or self._command_for(row)
             self._open(command, row)
             if command.kind == "timer" and command.cancelled():
-                # The body has cancelled this timer after the fork point.
+                # A fork has copied this timer, but the fork's code has since cancelled it. So do not wait for it.
                 del self.open[command.number]
         self.entry_count = self.entry_count + 1
         self.cancelled_timers = []
         if is_superseded:
             return
-        # Close the timeouts that the entry has cancelled. It may come from a release that has removed them.
+        # Stop waiting for the timeouts that the entry lists as cancelled. This code may still have them, if the entry
+        # was written by a release without them.
         for number in entry.cancelled:
             if number in self.open and is_optional(self.open[number].row):
                 del self.open[number]
@@ -354,9 +378,10 @@ class WorkflowMachine:
         return command
 
     def _cancelled_after_fork_point(self, row: Row) -> Command | None:
-        """Return the command for ``row`` that the body has cancelled since the fork point, if any.
+        """In a fork, return the command that matches ``row`` but that the body has already cancelled, if any.
 
-        A fork reuses such a command, even though the current code's patches cancel it before the end of its entry.
+        Once a fork has asked for all commands that it reuses, new code paths apply, and may cancel one of those
+        commands. The copied entry still lists that command, so it must still be matched.
         """
         dropped = [
             command
@@ -398,7 +423,10 @@ class WorkflowMachine:
             self.replies.abandon("the workflow has discarded the request", only_unreferenced=True)
 
     def recordable(self) -> list[Command]:
-        """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
+        """Return the commands that the body has asked for, and that the next journal entry may start.
+
+        While a cancellation waits for running work to end, only timers are returned.
+        """
         if not self.pending:
             return []
         is_held = self.is_cancel_held() or any(
@@ -407,7 +435,10 @@ class WorkflowMachine:
         return [command for command in self.pending if not is_held or command.kind == "timer"]
 
     def with_metadata(self, entry: JournalEntry) -> JournalEntry:
-        """Add to an entry what the body has done since the last one, apart from its commands."""
+        """Fill in what the body has done since the previous journal entry, such as reading signals.
+
+        Return ``entry``.
+        """
         waiting = (receiver for receiver in self._new_receivers if receiver in self.receivers)
         entry.awaited = [name for receiver in waiting for name in self.receivers[receiver]]
         entry.patches = self._new_patches
@@ -423,8 +454,8 @@ class WorkflowMachine:
             entry.is_deadlocked = self.is_deadlocked()
             if self.output:
                 self.output.describe_in(entry)
-            # Record each map that the journal lacks. This includes a map that began during the replay of a partial
-            # entry, because the worker that wrote that entry had not reached it.
+            # Record the concurrency of each ``flow.map`` that the journal does not have yet. Even a map that began
+            # during replay can be missing, if the previous worker stopped before it reached that map.
             entry.maps = {k: v for k, v in self._new_maps.items() if k not in self._recorded_maps}
             entry.decoded = self.decoded.for_entry(entry.events)
             entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
@@ -445,7 +476,7 @@ class WorkflowMachine:
         return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
 
     def record(self, commands: Sequence[Command], entry: JournalEntry) -> None:
-        """Open the commands of an entry that has just been stored."""
+        """Update the state after ``entry`` was stored. Its ``commands`` get their numbers, and may now be started."""
         self.entries.append(entry)
         self.output.note_stored(entry)
         self.postponed.note_stored(entry.postponed, self.entry_count)
@@ -469,7 +500,9 @@ class WorkflowMachine:
         return isinstance(event, wire.Signal) and event.identity() in self._signal_ids
 
     def held_signals(self) -> dict[str, wire.Signal]:
-        """Return the *held* signals by number: a ``receive`` task has taken them, but the body has not awaited it.
+        """Return the signals that were taken by a ``receive`` task whose result the body has not awaited.
+
+        These are called *held* signals. The keys are their numbers.
 
         This happens, for example, if the ``receive`` has lost a race.
         """
@@ -486,8 +519,8 @@ class WorkflowMachine:
         changes = {number: True for number in held if number not in self._recorded_held}
         for number in self._recorded_held:
             count, _, name = number.partition(" ")
-            # Clear the mark only if the signal was taken again. After a requeue, the body may not have reached its
-            # ``receive`` yet.
+            # Record that the body has now awaited this signal, but only if this replay has taken the signal at all.
+            # After a requeue, the body may not have reached the ``receive`` yet.
             if number not in held and int(count) <= self._signals_taken[name]:
                 changes[number] = False
         return changes
@@ -497,7 +530,11 @@ class WorkflowMachine:
             self._recorded_held = {k: v for k, v in (self._recorded_held | changes).items() if v}
 
     def awaited_types(self) -> dict[str, Any]:
-        """Return the type of each awaited signal. Of several receives, the oldest gets the next signal."""
+        """Return the expected type of each awaited signal, by name.
+
+        If several ``receive`` calls wait for one name, use the type of the oldest call, because that call gets the next
+        signal.
+        """
         types: dict[str, Any] = {}
         for wanted in self.receivers.values():
             for name, type_ in wanted.items():
@@ -505,7 +542,10 @@ class WorkflowMachine:
         return types
 
     def _open(self, command: Command, row: Row) -> None:
-        """Number a pending command, and open it. A timer gets the recorded time, even if the code's has changed."""
+        """Give a command that the journal has recorded its number, and move it from ``pending`` to ``open``.
+
+        A timer gets the due time from the journal, even if the current code asks for another time.
+        """
         self.command_count += 1
         del self.pending[command]
         self.open[self.command_count] = command
@@ -557,14 +597,17 @@ class WorkflowMachine:
         return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
 
     def is_deadlocked(self) -> bool:
-        """Return whether the body waits, although only a cancellation or its timeout could wake it."""
+        """Return whether the body waits, but not for any step, child, timer or signal.
+
+        Only a cancellation or the workflow's timeout could then wake it.
+        """
         is_idle = all(
             command is self._deadline for command in chain(self.open.values(), self.pending)
         )
         return is_idle and bool(self.loop.tasks) and not self.receivers
 
     def sleeps_beyond(self, at_ms: float) -> bool:
-        """Return whether the body waits only for timers and retries that are due after a time."""
+        """Return whether the body waits only for timers and retries that are due after ``at_ms``."""
         return not self.receivers and all(
             command.at > at_ms for command in chain(self.open.values(), self.pending)
         )
@@ -587,9 +630,11 @@ class WorkflowMachine:
         # them, because starting it again would repeat its finished steps.
         inserted = [command for command in failed if command.row.child or command.resumes]
         final = [child for child in inserted if child.kind == "workflow" and not child.can_resume]
-        # An undone step is final too: its retry would have the same idempotency key, and get the undone result.
+        # A step whose undo has run must not be repeated either. Its retry would have the same idempotency key, and so
+        # would get the old result, which was undone.
         final += [command for command in failed if command.was_undone]
-        # A failed undo must stay requeueable despite final failures, because nothing else retries it.
+        # If an undo has failed, allow a requeue anyway, because nothing else retries an undo. That requeue skips the
+        # failures in ``final``.
         if undo := next((command for command in failed if command.row.undoes), None):
             failed = [command for command in failed if command not in final]
             final = []
@@ -602,7 +647,7 @@ class WorkflowMachine:
             needs_fork = bool(final) or cause not in failed or is_cancelled
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
-        # Report the step that failed the body rather than the undo, so that a fork does not reuse that failure.
+        # If an undo has failed too, report the step that made the body fail, so that a fork runs that step again.
         if undo is not None and self._body_error is not None:
             cause = self._cause_of(self._body_error) or undo
         redo = wire.Redo(
@@ -616,7 +661,7 @@ class WorkflowMachine:
         return Failure(redo, source, child, needs_fork, bool(self.undos), has_final_child)
 
     def _cause_of(self, error: BaseException) -> Command | None:
-        """Return the command that has failed with this error or with one of its causes, or whose time has run out."""
+        """Return the step or child that has raised ``error`` or one of its causes. For a timeout, return its timer."""
         for cause in _with_causes(error):
             for raised, command in self._raised:
                 if raised is cause:
@@ -628,8 +673,8 @@ class WorkflowMachine:
     def _timeout_behind(self, error: TimeoutError) -> Command | None:
         """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised an error, if one has.
 
-        Other timers can fire during the cleanup. So a timer counts only if its task has ended with this error, and had
-        set the timer before the error.
+        The latest expired timer may be the wrong one, because other timeouts can expire in cleanup code. So a timer
+        counts only if it was set before the error, by the main task or by a task that has ended with this error.
         """
         expiry = error.__context__
         if not isinstance(expiry, asyncio.CancelledError):
@@ -661,7 +706,10 @@ class WorkflowMachine:
         return [*self._signals.values(), *seen, *([wire.Asked(asked)] if asked else [])]
 
     def close(self) -> None:
-        """End the body's coroutines. Their ``finally`` blocks run, but begin no commands. Its state is gone."""
+        """Close the body's coroutines.
+
+        Their ``finally`` blocks run, but cannot start any work. The machine cannot be used afterwards.
+        """
         self.loop.close()
         # Drop the large values now. The machine is in reference cycles, so only a full garbage collection frees it.
         for command in chain(self.open.values(), self.pending):
@@ -686,7 +734,10 @@ class WorkflowMachine:
             self._random.seed(self._seed)
 
     def memo(self, owner: str) -> OwnMemo:
-        """Return the memo that records the validation of one event's values: arguments, a result or a signal."""
+        """Return the record of one event's validated values, through which each replay gets the same values.
+
+        ``owner`` names the event: the workflow's start, a result or a signal.
+        """
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
     def discard_output(self, command: Command) -> None:
@@ -700,7 +751,10 @@ class WorkflowMachine:
         return error
 
     async def compensate(self, *, only_dropped: bool = False) -> None:
-        """Undo the steps that have succeeded, newest first. ``only_dropped`` selects those that the body never saw."""
+        """Undo the steps that have succeeded, newest first.
+
+        With ``only_dropped``, undo only the steps that the body has cancelled, but that have succeeded anyway.
+        """
         await self._until(
             lambda: not any(command.undo for command in (*self.pending, *self.open.values()))
         )
@@ -719,7 +773,10 @@ class WorkflowMachine:
             self.undos.pop(command, None)
 
     def _is_final_failure(self, command: Command) -> bool:
-        """Return whether a command has failed, and other work was begun since, so that no requeue would repeat it."""
+        """Return whether a command has failed, and the body has begun other work since.
+
+        A requeue does not retry such a command.
+        """
         return any(failed is command and at <= self._last_asked_at for at, failed in self._failures)
 
     async def _until(self, is_met: Callable[[], bool]) -> None:
@@ -765,7 +822,11 @@ class WorkflowMachine:
         return None
 
     def drop_postponed(self, names: Collection[str]) -> None:
-        """Drop the postponed signals of a receive that gives up. A later receive could mistake them for its own."""
+        """Drop the signals with these names that wait for code that can decode them.
+
+        This is called when their ``receive`` times out or is cancelled. Otherwise a later ``receive`` could get a
+        signal that was not meant for it.
+        """
         for name in [name for name in self.postponed.since_ms if name in names]:
             arrival = next(self._arrivals([name]))
             reason = self.postponed.reason_of(self._next_number(name))
@@ -776,7 +837,10 @@ class WorkflowMachine:
         return (arrival for arrival, signal in self._signals.items() if signal.name in names)
 
     def _next_number(self, name: str) -> str:
-        """Return the number of the oldest unread signal with this name, such as "3 approved" for the third."""
+        """Return the journal's label for the oldest unread signal with this name.
+
+        For example, "3 approved" is the third signal named "approved".
+        """
         return f"{self._signals_taken[name] + 1} {name}"
 
     def _can_wait(self, signal: wire.Signal, names: Collection[str]) -> bool:
@@ -799,7 +863,10 @@ class WorkflowMachine:
         return True
 
     def _note_mismatch(self, signal: wire.Signal, reason: str) -> None:
-        """Record why a signal is about to be dropped. If the journal has accepted it, this code does not match."""
+        """Record why a signal is about to be dropped.
+
+        If the journal says that earlier code accepted the signal, also record that the current code is incompatible.
+        """
         which = self._next_number(signal.name)
         self.read_signals[which] = reason
         if self._recorded_signals.get(which):
@@ -807,7 +874,7 @@ class WorkflowMachine:
 
     def _value_of(self, signal: wire.Signal, type_: Any, which: str) -> Any:
         stored = packed(msgspec.json.decode(signal.value), signal.meta)
-        # Always validate the value, because any sender can forge this mark.
+        # Remove the flag that says that the value is already validated, because any sender can forge it.
         stored.meta.pop("validated", None)
         stored.meta.pop("typed", None)
         try:
@@ -838,7 +905,10 @@ class WorkflowMachine:
             self._signal_ids[identity] = self._signal_ids.pop(identity)
 
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
-        """Answer an update. A requeue will not retry earlier failed steps, because the sender may act on the reply."""
+        """Record the body's answer to an update.
+
+        The sender may act on the answer, so a requeue no longer retries steps that failed before it.
+        """
         stored = self.replies.answer(number, reply)
         signal = self.replies.updates[number]
         self.payload_bytes += size_of(stored)
@@ -860,7 +930,10 @@ class WorkflowMachine:
         return receiver
 
     def timer(self, at_ms: int, purpose: str = "") -> Command:
-        """Ask for a timer. The timeout of a wait has a ``purpose``."""
+        """Create a timer that fires at ``at_ms``.
+
+        For a timeout, ``purpose`` says what it limits; for a sleep it is "".
+        """
         timer = Command(self, Row("timer", "", at_ms, purpose))
         if purpose == wire.ASYNCIO_TIMEOUT:
             timer.task = asyncio.current_task(self.loop)
@@ -868,13 +941,19 @@ class WorkflowMachine:
         return timer
 
     def placeholder(self, purpose: str) -> Command:
-        """Return a timeout that fires only if the journal says so. Call it only during replay."""
+        """Return a stand-in for a timeout that the current code lacks, but that the journal may have.
+
+        It fires only if the journal says so. Call this only during replay.
+        """
         timer = self.timer(0, purpose)
         timer.is_placeholder = True
         return timer
 
     def concurrency_of(self, name: str, asked: int) -> int:
-        """Return the concurrency for a new map. A recorded value wins, so that replay starts the same children."""
+        """Return the concurrency for a ``flow.map`` that begins now.
+
+        If the journal has a value for this map, it replaces ``asked``, so that a replay starts the same children.
+        """
         self._maps_begun[name] += 1
         which = f"{self._maps_begun[name]} {name}"
         if which not in self._recorded_maps:
@@ -903,7 +982,8 @@ class WorkflowMachine:
     def _on_start(self, start: wire.Start) -> None:
         self._run_name = start.seed
         self._timeout_ms = start.timeout_ms
-        if not self._seed:  # a fork at the first step has already set the seed
+        # A fork that reuses no steps has already set its own random seed and id, so do not overwrite them.
+        if not self._seed:
             self._seed = start.seed
             self.id = start.id or self.id
         self.started_ms = self.loop.now_ms
@@ -927,7 +1007,8 @@ class WorkflowMachine:
             if self._has_succeeded():
                 await self.compensate(only_dropped=True)
             if not self._has_succeeded():  # check again: a cancellation may have arrived meanwhile
-                if self.undos:  # undos can take long, so tell the senders of open updates now
+                # Undos can take long, so tell the senders of unanswered updates now that no answer will come.
+                if self.undos:
                     self.replies.abandon(
                         "the workflow has failed or was cancelled, and compensates"
                     )
@@ -1014,8 +1095,9 @@ class WorkflowMachine:
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
-        # The journal has an expired timeout that the code lacks. After a fork point that is harmless, because no reused
-        # command depends on it.
+        # If a timeout has expired in the journal, but the current code has no such timeout, the code is incompatible.
+        # The exception is a fork that has already asked for all work that it reuses: none of that work can depend on
+        # the timeout.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         if command.kind == "timer":
@@ -1050,8 +1132,8 @@ class WorkflowMachine:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
         command.was_undone = failed.was_undone
-        # A full journal is about to cancel the body. Do not raise the error, because that cancellation would interrupt
-        # the cleanup that the error starts.
+        # If the journal is full and the body is about to be cancelled, do not raise the command's error in the body.
+        # The error would start cleanup code, which the cancellation would then interrupt.
         if self._overflow is not None and self.is_cancel_held():
             self._stopped.append(command)
         elif not command.done():
@@ -1112,7 +1194,7 @@ class WorkflowMachine:
         """Restart a fork's timers with the time that they had left, so that they do not all fire at once."""
         if self._deadline is not None:
             self._deadline.cancel()
-        for number in list(self.open):  # after the redo, only timers are open
+        for number in list(self.open):  # the fork's ``Redo`` event has left only timers here
             timer = self.open.pop(number)
             self.cancelled_timers.append(number)
             timer.number = 0
@@ -1156,7 +1238,7 @@ class WorkflowMachine:
                 command.must_stop |= command.kind in CHILD_KINDS
 
     def is_cancel_held(self) -> bool:
-        """Return whether a cancellation waits for running work."""
+        """Return whether a cancellation was requested, but is held back from the body until running work has ended."""
         return self.is_cancel_requested and not self._is_cancel_delivered
 
     def _may_be_running(self, command: Command) -> bool:
@@ -1200,7 +1282,7 @@ def _is_caused_by(error: BaseException | None, cause: BaseException) -> bool:
 
 
 def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error, the members of a group, and the errors that they were raised from or while handling."""
+    """Yield an error and, recursively, its ``__cause__``, its ``__context__`` and the members of exception groups."""
     errors = [error]
     for each in errors:
         yield each

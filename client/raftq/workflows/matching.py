@@ -29,12 +29,16 @@ C = TypeVar("C", bound=_Asked)
 
 
 def is_optional(row: Row) -> bool:
-    """Return whether a command is the timeout of a wait, which a release may add or remove."""
+    """Return whether a command is a timeout. Unlike other commands, new code may add or remove timeouts."""
     return row.kind == "timer" and row.digest != ""
 
 
 def command_for(row: Row, pending: Iterable[C]) -> C | None:
-    """Return the first command that equals ``row``, or else that differs from it only by new or removed fields."""
+    """Return the first pending command that equals the recorded ``row``.
+
+    If none does, return the first whose arguments differ only by added or removed fields. If there is none either,
+    return None.
+    """
     similar = None
     for command in pending:
         asked = command.row
@@ -48,7 +52,10 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
 
 
 def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
-    """Match pending timers to an entry's rows, by row index. Raise CodeChanged if the match is ambiguous."""
+    """Match the timers that the body has asked for with those that a journal entry has recorded.
+
+    The keys of the result are indexes into ``entry.commands``. Raise CodeChanged if the match is ambiguous.
+    """
     purposes: dict[tuple[str, str], dict[int, int]] = {}
     for index, row in enumerate(entry.commands):
         if row.kind == "timer":
@@ -86,7 +93,7 @@ def _by_time(times: dict[int, int], asked: Sequence[C]) -> dict[int, C]:
 
 
 def describe(row: Row) -> str:
-    """Return a command as a call, for messages."""
+    """Format a command for an error message, such as ``charge(42)`` or "a timer"."""
     if not isinstance(row.arguments, dict):
         return f"a {row.kind}"
     arguments = [

@@ -16,7 +16,8 @@ from raftq.wire.journal.entries import JournalEntry
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.machine import WorkflowMachine
 
-MAX_ATTEMPTS: Final = 32  # enough for all combinations of five patches
+# The maximum number of patch combinations to try in a replay. Five patches have 2**5 combinations.
+MAX_ATTEMPTS: Final = 32
 
 
 def replayed(
@@ -24,7 +25,10 @@ def replayed(
     entries: Sequence[JournalEntry],
     call: Callable[..., object] = operator.call,
 ) -> WorkflowMachine:
-    """Replay entries on ``machine``, and return it. If patches must be inferred, close it and return a new machine.
+    """Replay entries on ``machine``, and return the machine to continue with.
+
+    If the code does not match, retry on new machines in which more ``flow.patched`` calls return True. If one matches,
+    close ``machine`` and return the new one.
 
     ``call(method, *args)`` runs each method that executes the body.
 

@@ -22,15 +22,19 @@ _MAX_PAUSE_MS: Final = 3_600_000
 
 
 class PostponedSignals:
-    """The postponed signals of one journal. A signal's ``number`` is as in ``JournalEntry.read``."""
+    """The signals of one workflow that stay unread until a worker's code can decode them.
+
+    A ``number`` identifies a signal, such as "3 approved" for the third signal named "approved".
+    """
 
     def __init__(self) -> None:
         self.since_ms: dict[str, int] = {}
-        """When each wait began, by the signal's name. Only the oldest unread signal of a name can wait."""
+        """When each signal was first postponed, by its name. At most one signal per name is postponed."""
         self.unstored: dict[str, str] = {}
-        """The next ``JournalEntry.postponed``."""
+        """The unreadable signals that the next journal entry will list: the reason for each, by its number."""
         self._reasons: dict[str, str] = {}  # why each signal could not be read, by its number
-        self._last_entries: dict[str, int] = {}  # the index of the last entry with each number
+        # By signal number: the index of the last journal entry that lists the signal as unreadable.
+        self._last_entries: dict[str, int] = {}
 
     def note_stored(self, reasons: Mapping[str, str], entry_index: int) -> None:
         for number, reason in reasons.items():
@@ -43,7 +47,7 @@ class PostponedSignals:
             self.unstored[number] = self._reasons[number] = reason
 
     def is_unreadable(self, number: str, entry_index: int) -> bool:
-        """Return whether the worker of an entry, or of a later one, has postponed a signal."""
+        """Return whether a signal is listed as unreadable in the journal entry at ``entry_index`` or a later one."""
         return number in self.unstored or entry_index <= self._last_entries.get(number, -1)
 
     def reason_of(self, number: str) -> str:

@@ -22,19 +22,26 @@ KEEP_S: Final = 60.0
 # The size of a worker's cache. It must fit the largest journal, whose replay is the most expensive.
 MAX_BYTES: Final = MAX_JOURNAL_BYTES
 ASYNC_BODY_BYTES: Final = 32 * 1024
-# The assumed size of a ``def`` body. Each has a thread, so this also limits the cache to 128 threads.
+# The assumed memory use of a ``def`` body. Each such body has a thread, so this value is chosen to let at most 128 of
+# them fit into ``MAX_BYTES``.
 SYNC_BODY_BYTES: Final = 512 * 1024
 # Memory cannot be measured cheaply. So assume that a body keeps every value, at this multiple of its JSON size.
 _DECODED_FACTOR: Final = 16
-_EVENT_BYTES: Final = 1024  # for the objects of an event, its command and its entry
+# The assumed memory use of the Python objects that a cached workflow keeps for each journal event.
+_EVENT_BYTES: Final = 1024
 # ``InMemoryApp`` caches no workflow with fewer events than this, so that tests replay it and find nondeterminism.
 REPLAYED_IN_TESTS: Final = 100
 
-_Key = tuple[str, str]  # a task's queue, which selects the body, and its id
+# The cache key: the task's queue, which determines the workflow function, and the task's id.
+_Key = tuple[str, str]
 
 
 class Cached(NamedTuple):
-    """A cached machine, with the last entry that it has seen, the inputs of its size estimate, and how to close it."""
+    """The cached state (``machine``) of a waiting workflow.
+
+    ``bookmark`` identifies the last journal entry that the machine has seen. ``body_bytes`` and ``argument_bytes`` go
+    into the estimate of its memory use.
+    """
 
     machine: WorkflowMachine
     bookmark: Bookmark
@@ -44,7 +51,11 @@ class Cached(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The machine's estimated memory use, capped so that one large workflow fits beside small ones, but not two."""
+        """The machine's estimated memory use.
+
+        The estimate is capped at just over half of the cache, unless the journal itself is larger. So one large
+        workflow fits beside small ones, but two large ones do not fit.
+        """
         machine = self.machine
         journal_bytes = self.bookmark.size_bytes
         values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
@@ -53,14 +64,17 @@ class Cached(NamedTuple):
 
 
 class ReplayCache:
-    """The machines of one worker. The one that has waited longest is evicted first."""
+    """Caches the state of waiting workflows on one worker. When it is full, the oldest item is evicted first."""
 
     def __init__(self) -> None:
         self._cached: dict[_Key, tuple[Cached, asyncio.TimerHandle]] = {}
         self._size_bytes = 0
 
     def put(self, key: _Key, cached: Cached, now_ms: int) -> bool:
-        """Keep a machine, and close it later. Return False if it is not worth keeping."""
+        """Cache a workflow's machine for up to ``KEEP_S``, and close it on eviction.
+
+        Return False, without caching it, if it is too large or the workflow will not wake in that time.
+        """
         machine = cached.machine
         is_idle = machine.is_deadlocked() or machine.sleeps_beyond(now_ms + KEEP_S * 1_000)
         if is_idle or cached.size_bytes > MAX_BYTES:

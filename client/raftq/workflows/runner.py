@@ -51,15 +51,18 @@ from raftq.workflows.replay_cache import Cached, ReplayCache
 from raftq.workflows.values import to_raw
 
 POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
-# How long a body may block a supervised worker, unless its timeout is shorter.
+# How long a workflow's body may block the event loop before the supervisor kills the worker. If the workflow's timeout
+# is shorter, that timeout applies instead.
 MAX_BODY_S: Final = 60.0
 # A step fails after this many leases have expired while it ran. This is below ``MAX_EXPIRED_LEASES``, so that the body
 # can still compensate before the node dead-letters the workflow.
 MAX_CRASHES: Final = 5
-# A full journal may exceed its entry and size limits by this factor, to record the cancellation and the undos.
+# A workflow whose journal reaches its entry or size limit is cancelled. The journal may then grow to this multiple of
+# the limits, to record the cancellation and the undos.
 RESERVE_FACTOR: Final = 1.25
 UNDO_BYTES: Final = 512  # the journal space that is reserved for each undo that may have to run
-SMALL_RESULT_BYTES: Final = 512  # a full journal keeps no larger result, unless an undo needs it
+# Once a journal is full, a result above this size is replaced by a failure, unless an undo needs the result.
+SMALL_RESULT_BYTES: Final = 512
 _INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")
 
 _log = logging.getLogger("raftq.worker")
@@ -75,11 +78,11 @@ class Program:
     timeout_ms: int
     cache: ReplayCache
     min_cached_events: int
-    body_bytes: int  # see ``Cached``
+    body_bytes: int  # the assumed memory use of a waiting body, for the cache's size limit
 
 
 class TimedEvent(NamedTuple):
-    """An event, when it happened, and whether it is a record of the inbox."""
+    """An event and when it happened. ``is_message`` says whether it comes from the workflow's inbox."""
 
     at: int
     event: wire.Event
@@ -108,18 +111,23 @@ class Runner:
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
         self._events: list[TimedEvent] = []  # events from this worker that are not yet in an entry
-        self._first_messages: list[LogRecord] | None = None  # the inbox, as read with the journal
-        self._worker_name = services.client.claimant  # for the first entry of this claim
+        # The inbox messages that were fetched together with the journal. None once they have been used.
+        self._first_messages: list[LogRecord] | None = None
+        # Only the first journal entry of a claim names the worker, so this is cleared after that entry.
+        self._worker_name = services.client.claimant
         self._is_cached = False  # whether the machine outlives this claim
-        self._refusal = ""  # why children are still pending
+        self._refusal = ""  # why the node has refused to insert new children, or ""
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
-        self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
+        # Set if a step's streamed output could not be stored. The main loop then raises it to release the task.
+        self._interruption: Snooze | None = None
         self._reported: wire.Waits | None = None  # the last status that this claim has reported
-        self._progress = status.progress_of(task)  # the progress as last claimed or reported
-        # These three are keyed by the number of an open command.
+        # The last known ``flow.progress``, for detecting when the body changes it.
+        self._progress = status.progress_of(task)
+        # The next three fields are keyed by the number of an unfinished step, timer or child.
         self._attempts: dict[int, Attempt] = {}
         self._alarms: dict[int, asyncio.TimerHandle] = {}
-        self._handled: set[int] = set()  # commands with an outcome in ``_events``, or told to stop
+        # The commands that need no further action: their outcome is in ``_events``, or they were told to stop.
+        self._handled: set[int] = set()
         # Polling intervals and clocks.
         self._poll_at_s = self._report_at_s = 0.0
         self._poll_s = POLL_S
@@ -132,7 +140,7 @@ class Runner:
         return max(estimate, self._min_now_ms, self._machine.loop.now_ms)
 
     def notice_inbox(self) -> None:
-        """Read the inbox in the next turn."""
+        """Wake the runner's main loop, and make it read the workflow's inbox."""
         self._poll_at_s = 0.0
         self._wakeup.set()
 
@@ -153,8 +161,8 @@ class Runner:
     async def run(self) -> Completion:
         """Run until the workflow has ended or only waits, and return the commit."""
         self._refuse_incomplete_fork()
-        # Set the task for the body's log records. Its ``attempt`` excludes the failures of steps. Its value is left
-        # out, because a cached body would keep it in memory.
+        # Set the task that the body's log records refer to. Failures of steps do not count as its attempts. The task's
+        # value is left out, because a cached body would keep that value in memory.
         attempt = 0 if self._task.reason_code == "step_failed" else self._task.attempt
         running_task.set(
             msgspec.structs.replace(self._task, attempt=attempt, value_json=msgspec.UNSET)
@@ -163,10 +171,10 @@ class Runner:
         entries, self._first_messages = await self._use_cache() or await self._journal.read()
         try:
             if successor := self._header.successor:
-                # The workflow was forked, but someone has moved it back into its queue.
+                # A fork has replaced this workflow, but someone has moved it back into its queue. So end it again.
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
             new = entries[1:] if self._machine.has_started() else entries
-            # Keep what the arguments' validators log during the replay out of the job history.
+            # Store no log lines during the replay, because the validators of the arguments would repeat theirs.
             with attempt_log.get().redirected(None):
                 self._machine = replayed(self._machine, new, self._run_body)
             if self._machine.has_started():
@@ -189,7 +197,10 @@ class Runner:
             await self._abort_work()
 
     async def _use_cache(self) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
-        """Reuse the cached machine, if it is valid. Return the entries from its last one on, and the inbox messages."""
+        """Reuse the workflow's cached state (its machine), or return None if there is no valid one.
+
+        Return the journal entries, beginning with the last entry that the machine has seen, and the inbox messages.
+        """
         if (cached := self._program.cache.take((self._task.queue, self._task.id))) is None:
             return None
         try:
@@ -227,7 +238,9 @@ class Runner:
             await self._wakeup.wait()
 
     def _resume(self) -> None:
-        if self._journal.has_stream:  # any step that was begun and has no result may have emitted
+        # Any unfinished step may have emitted output in an earlier claim. Tell the stream writer, so that the step's
+        # next attempt begins with a ``retry`` event.
+        if self._journal.has_stream:
             commands = [*self._machine.open.values(), *self._machine.pending]
             begun = [
                 command.first_number
@@ -253,8 +266,8 @@ class Runner:
         now_ms = self._now_ms()
         steps = self._due_steps(now_ms)
         suspect = self._suspect_step(now_ms)
-        # At the next expired lease, the node dead-letters the workflow without running its undos. So on the last
-        # chance, fail every step that has crashed before.
+        # If one more expired lease would make the node dead-letter the workflow, its undos would never run. In that
+        # case, fail every step that has crashed before, so that the body can still compensate.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
         for command in steps if suspect is None or is_last_chance else [suspect]:
             crashes = command.crashes + 1
@@ -294,7 +307,7 @@ class Runner:
             header = to_raw(
                 {name: fields[name] for name in ARGUMENT_FIELDS if name in fields}, max_bytes
             )
-            # The results of job arguments are stored in the same entry, so they must fit too.
+            # The results of jobs that were passed as arguments share the start entry, so check that they fit too.
             to_raw(parents, max_bytes - len(arguments) - len(header))
         except RaftqError as error:
             raise Reject(f"the arguments of the workflow cannot be stored: {error}") from None
@@ -320,7 +333,8 @@ class Runner:
             if self._interruption is not None:
                 raise self._interruption
             if self._has_recovered_from_crashes():
-                # Release the task to reset its expired leases, so that the workflow no longer has to run alone.
+                # Release the task, which resets its count of expired leases. The workflow is then no longer suspected
+                # of crashing workers, and can run beside other tasks again.
                 raise Snooze(0)
             await self._begin_work()
             self._report()
@@ -340,9 +354,10 @@ class Runner:
                 return self._end_claim()
 
     async def _discard_output(self) -> None:
-        """Mark the output of failed or unused steps as discarded.
+        """Tell the stream's readers to discard the output of steps that have failed, or whose results are unused.
 
-        This happens before their entry is stored, so that a crash in between cannot lose the mark.
+        This happens before the journal records the end of those steps. In the opposite order, a crash in between would
+        leave the output in effect.
         """
         if not self._machine.discarded:
             return
@@ -369,20 +384,21 @@ class Runner:
     def _expects_messages(self, message_count: int) -> bool:
         """Return whether the inbox has more messages, or soon will because children are ending in quick succession.
 
-        Reading the inbox again is cheaper than ending the claim and replaying.
+        If so, the caller reads the inbox again, which is cheaper than ending the claim and replaying in a new one.
         """
         kinds = (command.kind for command in self._machine.open.values())
         is_busy = message_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
         return is_busy or self._journal.unread > message_count
 
     def _is_last_entry(self, now_ms: int, fed: list[wire.Event]) -> bool:
-        """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
+        """Return whether this worker has nothing left to do for the workflow once the events in ``fed`` are stored."""
         machine = self._machine
         commands = self._machine.recordable()
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
-            return False  # a large entry must not be the cache's bookmark; see ``_end_claim``
+            # The next claim rereads the last entry to check its cache, so a large entry should not be the last.
+            return False
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
         ) or not machine.decoded.fit(fed):
@@ -390,7 +406,8 @@ class Runner:
         if machine.output and len(machine.output.for_entry()) < len(machine.output):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
-            # Store the entry first, because the next journal's name depends on where this journal ends.
+            # Store the entry before the commit that restarts, because the next journal is named after the position at
+            # which this journal ends.
             return False
         return all(
             (command.kind in CHILD_KINDS and not command.resumes)
@@ -400,7 +417,8 @@ class Runner:
 
     def _only_waits(self, command: Command, now_ms: int) -> bool:
         if command.kind not in CHILD_KINDS:
-            # Even a snooze of zero gives up the slot, which a step that polls would otherwise keep.
+            # Treat a snoozed step as waiting, even with a delay of zero. Otherwise a step that polls by snoozing would
+            # never give up the worker's slot.
             is_delayed = command.at > now_ms or command.number in self._snoozed
             return is_delayed and not command.must_stop
         must_cancel = command.must_stop and command.number not in self._handled
@@ -410,7 +428,8 @@ class Runner:
         """Store the status and progress periodically during a long claim. A short claim leaves that to its commit."""
         if self._loop.time() < self._report_at_s:
             return
-        # Use half of the poll interval, so that a poll that comes slightly early still reports.
+        # Allow the next report after half of the poll interval. With the full interval, a poll that comes slightly
+        # early would skip its report.
         self._report_at_s = self._loop.time() + POLL_S / 2
         waits = status.waits_of(self._machine, self._now_ms(), is_held=True)
         if waits != self._reported and not self._refusal:
@@ -421,7 +440,7 @@ class Runner:
             channel_of(self._context).change_contents(job_header=header)
 
     def _note_progress(self) -> bool:
-        """Pass the progress on to the commit, and return whether it has changed."""
+        """Save the body's ``flow.progress`` for the claim's final commit, and return whether it has changed."""
         has_changed = self._machine.progress != self._progress
         if has_changed:
             self._progress = self._endings.progress = self._machine.progress
@@ -430,7 +449,7 @@ class Runner:
     def _header_for(self, entry: wire.JournalEntry) -> dict[str, Any] | None:
         """Return a header with the new progress if the entry consumes or answers a signal; otherwise None.
 
-        The signal's sender may read the progress as soon as the entry is stored.
+        The signal's sender may read the progress as soon as the entry is stored, so both must be stored together.
         """
         is_awaited = entry.read or entry.held or entry.replies
         if is_awaited and (self._note_progress() or self._endings.progress):
@@ -440,8 +459,8 @@ class Runner:
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
-            # The next claim reads the last entry again, to check the cached machine. If that entry is large, add an
-            # empty one.
+            # The next claim reads the last entry again, to check the cached machine. If that entry is large, append an
+            # empty entry, which is cheap to read.
             if self._journal.ends_with_large_entry() and not self._machine.recordable():
                 self._defer(self._now_ms(), [], 0)
             completion = self._endings.sleep(self._machine, self._now_ms(), self._refusal)
@@ -461,7 +480,7 @@ class Runner:
             )
 
     def _has_recovered_from_crashes(self) -> bool:
-        """Return whether the task runs alone because of crashes, and all steps that ran during them have ended."""
+        """Return whether the workflow is suspected of crashing workers, but all steps involved have now ended."""
         return (
             self._task.expired_leases >= SUSPECT_EXPIRED_LEASES
             and not (self._attempts or self._events)
@@ -471,7 +490,8 @@ class Runner:
     def _postponed_steps(self) -> list[Command]:
         """Return the pending steps that a stopping worker leaves to the next claim.
 
-        They are not recorded, because a recorded step runs even if the workflow is cancelled in the meantime.
+        These steps are kept out of the journal for now. Once recorded, a step would run even if the workflow were
+        cancelled before the next claim.
         """
         commands = self._machine.recordable() if self._context.is_worker_stopping else ()
         return [command for command in commands if command.kind == "step"]
@@ -496,7 +516,8 @@ class Runner:
         if len(events) > 1:
             events.sort(key=lambda each: each.at)
             count = count_fitting([each.event for each in events])
-            # Keep this worker's events that do not fit. The next turn collects messages and timers again.
+            # Save this worker's own events that do not fit into the entry for the next call. Inbox messages and timers
+            # need not be saved, because the next call finds them again.
             if left := {id(each) for each in events[count:]}:
                 self._events = [each for each in own if id(each) in left]
                 del events[count:]
@@ -518,8 +539,9 @@ class Runner:
     def _events_of(self, messages: Sequence[LogRecord]) -> list[TimedEvent]:
         """Convert inbox messages to events.
 
-        The outcome of a child that no command waits for, as after a restart, gets the command number 0. The times never
-        decrease, even after a move to a shard whose clock is behind, so that sorting keeps the inbox's order.
+        If no command waits for a child's outcome, as after a restart, the event gets the command number 0, and is
+        ignored later. The caller sorts events by time, so times are raised where needed to keep the inbox's order. They
+        can be out of order if the workflow has moved to a shard whose clock is behind.
         """
         commands = (
             {command.row.child: command for command in self._machine.open.values()}
@@ -551,12 +573,15 @@ class Runner:
         return events
 
     def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
-        """Feed the events that still matter to the machine, and return them."""
+        """Give the events to the workflow's body, except those for commands that have ended.
+
+        Return the events given.
+        """
         fed: list[wire.Event] = []
         for _, event, _ in events:
             if isinstance(event, wire.CommandEvent):
                 if event.number not in self._machine.open:
-                    continue  # the command is already closed, like a cancelled timer
+                    continue  # the command has already ended, for example a cancelled timer
                 self._handled.discard(event.number)
                 if alarm := self._alarms.pop(event.number, None):
                     alarm.cancel()
@@ -568,7 +593,10 @@ class Runner:
     # --- entries --------------------------------------------------------------------------------
 
     async def _append(self, now_ms: int, fed: list[wire.Event], message_count: int) -> bool:
-        """Store the events with the commands that may begin. Return False if there was nothing."""
+        """Append a journal entry with the events in ``fed``, and with the new steps, timers and children.
+
+        Return False if there was nothing to store.
+        """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
         # For a child whose key is in use: the change that frees the key, or None if there is none.
@@ -596,8 +624,8 @@ class Runner:
             except RaftqError as error:
                 if not inserts:
                     raise
-                # Marking arguments as validated needs the permission ``change`` on the child's queue. Retry without the
-                # mark.
+                # Declaring a child's arguments as already validated needs the permission ``change`` on its queue. So if
+                # permission is denied, retry without that declaration.
                 if isinstance(error, PermissionDenied) and sum(
                     map(children.drop_validated, inserts)
                 ):
@@ -618,7 +646,8 @@ class Runner:
     def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
         commands = self._machine.recordable()
         postponed = set(self._postponed_steps())
-        # Steps and children wait until all validation outcomes are stored, because their arguments may depend on them.
+        # If some validated values do not fit into this entry, record only timers. The arguments of steps and children
+        # may depend on those values, so the values must be stored first.
         if not self._machine.decoded.fit(fed):
             return [command for command in commands if command.kind == "timer"]
         return [command for command in commands if command not in postponed]
@@ -645,7 +674,7 @@ class Runner:
     async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
         """Return the appends that copy the journals of failed children to the children that resume them.
 
-        If the failed child is no longer kept, its successor is removed from ``inserts``.
+        If a failed child is no longer kept, the child that would resume it is removed from ``inserts``.
         """
         copies: list[Append] = []
         for command in [command for command in inserts if command.resumes]:
@@ -662,7 +691,7 @@ class Runner:
         return copies
 
     def _defer(self, now_ms: int, fed: list[wire.Event], message_count: int) -> None:
-        """Leave the last entry to the commit that ends the claim."""
+        """Build this claim's last journal entry, and save it for the claim's final commit instead of appending it."""
         commands = self._machine.recordable()
         self._refusal = ""
         inserts = self._inserts_of(commands, {})
@@ -690,7 +719,11 @@ class Runner:
         }
 
     def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
-        """Return the events to store. A full journal cancels the body, and keeps its reserve for the undos."""
+        """Return the events to store, which are unchanged unless the journal is full.
+
+        If it is full, add an event that cancels the body. Also drop signals and large results, to leave the remaining
+        space for the undos.
+        """
         machine = self._machine
         length = self._journal.length
         size_bytes = self._journal.size_bytes
@@ -720,7 +753,10 @@ class Runner:
         return event if command is None else wire.Failed(command.number, store_error(error))
 
     def _with_expendable_result(self, event: wire.Event) -> Command | None:
-        """Return the event's command if the event is a large result that no undo needs, and so may be dropped."""
+        """If the event is a large result that no undo needs, return its command; otherwise None.
+
+        Such a result may be dropped when space runs out.
+        """
         if isinstance(event, wire.Done) and len(event.result) > SMALL_RESULT_BYTES:
             command = self._machine.open.get(event.number)
             if command is not None and not (command.undo or command.row.undoes):
@@ -763,8 +799,11 @@ class Runner:
     # --- work -----------------------------------------------------------------------------------
 
     async def _begin_work(self) -> None:
-        """Start or stop the work of each open command. This is idempotent, so a new claim needs no other recovery."""
-        # Wait until all validation outcomes are stored, because the arguments of a retry may depend on them.
+        """Start or stop each unfinished step, timer and child that the journal has recorded, as its state requires.
+
+        This is idempotent, so it also resumes the work of an earlier claim.
+        """
+        # Start nothing until the journal has all validated values, because a retried step's arguments may use them.
         if self._machine.decoded.unstored:
             return
         now_ms = self._now_ms()
@@ -809,7 +848,8 @@ class Runner:
         if command.row.refusal is not None:
             self._end_command(wire.Failed(number, command.row.refusal))
         elif command.kind == "enqueue" and command.undo is not None and not child:
-            # Fail instead of deduplicating, because the job that holds the key may already have been undone.
+            # Nothing was enqueued, because another job holds the key. Fail instead of relying on that job, because its
+            # work may already have been undone.
             error = DependencyError(
                 f"the key of an enqueue with undo= is in use in {command.row.name}:"
                 " catch DependencyError where duplicates are expected"
@@ -852,13 +892,16 @@ class Runner:
 
     def _ring(self, command: Command) -> None:
         if command.number in self._machine.open:
-            # Advance the time to the alarm's, because a test's clock may stand still.
+            # Make ``_now_ms`` return at least the command's due time, because a test's clock may stand still.
             self._min_now_ms = max(self._min_now_ms, command.at)
             self._wakeup.set()
 
 
 def _body_caller(program: Program, services: WorkerServices, task: Task) -> Callable[..., object]:
-    """Return ``call(method, *args)``, which runs a machine's method under the supervisor's deadline, if any."""
+    """Return a function ``call(method, *args)`` for running the methods that execute a workflow's body.
+
+    If the worker has a supervisor, each call has a deadline, so that the supervisor notices a body that blocks.
+    """
     if services.shared is None:
         return operator.call
     timeout_s = min(program.timeout_ms / 1_000 or MAX_BODY_S, MAX_BODY_S)

@@ -10,14 +10,14 @@ import msgspec
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
-# The limit on unread, dropped and duplicate signals in a journal. The last two count because the body never sees them,
-# and so cannot react with a restart.
+# The limit on the total size of unread, dropped and duplicate signals in a journal. Dropped and duplicate signals count
+# because they fill the journal unnoticed: the body never sees them, and so cannot react with a restart.
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # The next two limits are for unread signals. A restart carries those over in one request, so the limits must stay well
 # below the maximum request size.
 # The limit per name applies once all unread signals together have ``MAX_UNREAD_BYTES``.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4
-# Above this total, the workflow accepts only names that its body has asked for.
+# Once the unread signals reach this total size, the workflow accepts only names that its body has tried to receive.
 MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES
 
 
@@ -31,16 +31,17 @@ class SignalBacklog:
     def __init__(self) -> None:
         self._bytes_by_name = Counter[str]()  # the size of the unread signals of each name
         self._unread_bytes = self._discarded_bytes = 0
-        self._asked: dict[str, None] = {}  # the names that the body has asked for, the latest last
+        # The signal names that the body has tried to receive, as an ordered set. The most recent name comes last.
+        self._asked: dict[str, None] = {}
 
     def add(self, signal: wire.Signal, count: int = 1) -> None:
-        """Count an unread signal; with a ``count`` of -1, undo that."""
+        """Add a signal's size to the unread totals. With a ``count`` of -1, subtract it."""
         size_bytes = count * _size_of(signal)
         self._bytes_by_name[signal.name] += size_bytes
         self._unread_bytes += size_bytes
 
     def discard(self, signal: wire.Signal | None) -> None:
-        """Count a dropped signal, or a duplicate if it is None."""
+        """Count the journal space of a dropped signal. None stands for a duplicate, whose value is not stored."""
         self._discarded_bytes += wire.SIGNAL_BYTES if signal is None else _size_of(signal)
 
     def note_receive(self, names: Iterable[str]) -> None:
@@ -48,11 +49,14 @@ class SignalBacklog:
             self._asked[name] = self._asked.pop(name, None)
 
     def asked(self) -> list[str]:
-        """Return the names that the body has asked for most recently, also before a restart. The latest comes last."""
+        """Return the signal names that the body has most recently tried to receive, the latest last.
+
+        Names from before a restart are included.
+        """
         return [name for name in self._asked if len(name) <= MAX_NAME_CHARS][-wire.MAX_LISTED :]
 
     def flooded(self) -> list[str]:
-        """Return the names that are refused because of their own backlog."""
+        """Return the signal names that are refused, because too many bytes of signals with that name are unread."""
         if self._unread_bytes < wire.MAX_UNREAD_BYTES:
             return []
         return [
@@ -62,9 +66,10 @@ class SignalBacklog:
         ]
 
     def accepted(self, awaited: Iterable[str]) -> tuple[str, ...] | None:
-        """Return the value for ``Append.only_signals``, or None to accept all signals.
+        """Return which signal names the node should accept, as for ``Append.only_signals``. None means all.
 
-        Besides ``awaited``, the names of earlier receives count as wanted, because a body may poll for them.
+        With a large backlog, only names that the body wants are accepted. These are the ``awaited`` names, and also the
+        names of earlier ``receive`` calls, because the body may be polling for them.
         """
         if self._unread_bytes + self._discarded_bytes >= MAX_UNCONSUMED_BYTES:
             return ()

@@ -16,7 +16,7 @@ from raftq.wire.journal.entries import MAX_LISTED
 from raftq.workflows.machine import CHILD_KINDS, Command, WorkflowMachine
 from raftq.workflows.signal_types import describe_types
 
-# A restart that waits longer than this for unawaited work is reported as blocked.
+# A restart first waits for running steps and children. After this time, the status reports the restart as blocked.
 RESTART_WAIT_MS: Final = 10_000
 _MAX_STEPS: Final = 10  # the maximum number of step names in a status
 _MAX_NAME_CHARS: Final = 200  # the maximum length of each step name
@@ -24,7 +24,7 @@ _MAX_DROPPED: Final = 3  # the maximum number of dropped or postponed signal nam
 
 
 def failing_steps(machine: WorkflowMachine) -> list[Command]:
-    """Return the open steps that have failed at least once."""
+    """Return the unfinished steps that have failed at least once."""
     return [command for command in machine.open.values() if command.failures]
 
 
@@ -75,9 +75,12 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
 
 
 def fields_of(waits: wire.Waits) -> dict[str, Any]:
-    """Return the arguments of ``Task.change`` that store a status. The error begins like that of a failed workflow."""
-    # A problem becomes the task's error, unless a failing step blocks a restart. That step's error is stored instead,
-    # so that a requeue retries the step.
+    """Return the arguments of ``Task.change`` that store a workflow's status.
+
+    If a step is failing, the task's error is "step: message", the same format as for a workflow that has failed.
+    """
+    # Store a problem's text as the task's error. The exception is a restart that is blocked by a failing step: then the
+    # step's error is stored (below), so that a requeue retries the step.
     if waits.problem is not None and not (
         waits.failing and waits.problem.code == "restart_blocked"
     ):
@@ -91,8 +94,8 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
 def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[wire.Event]:
     """Return events that retry the failing steps now, if an operator has requested that since the status ``last``.
 
-    Rescheduling the task clears its error, and a requeue also resets its ``attempt``. If no step has the retry time in
-    ``last`` any more, the step has already run again.
+    The request shows in the task: rescheduling clears ``task.err``, and a requeue also resets ``task.attempt``. No
+    events are returned if no step is still due at the retry time in ``last``, because that retry has then already run.
     """
     steps = failing_steps(machine)
     if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):

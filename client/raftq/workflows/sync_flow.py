@@ -24,8 +24,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-# How often GeneratorExit is raised in a body after its workflow has left the worker. If the body catches all of them,
-# its thread is left blocked.
+# To end a body's thread, each of its flow calls raises GeneratorExit, up to this many times. If the body catches all of
+# these exceptions, its thread is left blocked.
 MAX_REFUSALS: Final = 100
 
 

@@ -24,7 +24,7 @@ MAX_REASON_CHARS: Final = 1_000  # the maximum length of the reason for a reject
 
 
 class SignalTypes(NamedTuple):
-    """The type hints of a signal's value and of its reply, which is ``Never`` unless it is an update."""
+    """The type hints of a signal's value and reply. ``reply`` is ``Never`` for a signal that expects no reply."""
 
     value: Any
     reply: Any
@@ -83,7 +83,7 @@ def _name_of(request: "UpdateRequest[Any, Any]") -> str:
 
 
 def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any]:
-    """Return the signal that a caller has named. Raises TypeError."""
+    """Return ``name`` if it is a ``Signal``, or build one from a string and ``type_``. Raises TypeError if invalid."""
     if isinstance(name, str):
         return Signal(name, type_)
     if not isinstance(name, Signal) or type_ is not Any:
@@ -122,8 +122,8 @@ class UpdateRequest(Generic[V, R]):
         try:
             json, meta = pack_validated(value, types_of(self._signal).reply, "the reply")
         except InvalidValue:
-            # Accept a reply that equals the stored one. During replay, a validator that reads the clock may refuse a
-            # value that it once accepted.
+            # Ignore the validation error if the journal already has this same reply. During replay, a validator that
+            # reads the clock may refuse a value that it once accepted.
             json = encode(value, "the reply")
             meta = {}
             stored = self._stored()
@@ -144,17 +144,20 @@ class UpdateRequest(Generic[V, R]):
 
 
 def size_of(value: object) -> int:
-    """Return the bytes that a reply, or what contains one, takes in a journal."""
+    """Return the size of a value as JSON, which is the space that it takes in a journal."""
     return len(msgspec.json.encode(value))
 
 
 class Replies:
-    """The updates of one journal and their replies, by the numbers that ``JournalEntry.read`` uses."""
+    """Tracks the updates (signals that expect a reply) of one workflow, and their replies.
+
+    A ``number`` identifies an update, such as "3 approve" for the third update named "approve".
+    """
 
     def __init__(self) -> None:
         self.updates: dict[str, wire.Signal] = {}  # the updates that the body has received
         self.unstored: dict[str, UpdateReply] = {}
-        # The replies from before the last restart, by the identity of their signals.
+        # The replies from before the last restart, by the ``Signal.identity()`` of the updates that they answer.
         self.earlier: dict[str, UpdateReply | None] = {}
         self._stored: dict[str, UpdateReply] = {}
         self._open: dict[str, weakref.ref[object]] = {}
@@ -167,7 +170,10 @@ class Replies:
         return self._stored.get(number)
 
     def answer(self, number: str, reply: UpdateReply) -> UpdateReply:
-        """Close a request, and return its effective reply: the stored one if there is one, or else ``reply``."""
+        """Mark an update as answered, and return the reply that counts.
+
+        If the journal already has an answer, as during replay, that answer is returned instead of ``reply``.
+        """
         if self._open.pop(number, None) is None:
             raise MisuseError(f"the update {self.updates[number].name} is already answered")
         stored = self._stored.get(number)
@@ -182,7 +188,11 @@ class Replies:
         return number in self.updates and number not in self._open
 
     def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
-        """Close open requests without an answer. The body cannot observe this, so it need not be deterministic."""
+        """Mark the updates that still wait for an answer as "unanswered".
+
+        With ``only_unreferenced``, mark only those whose request object has been freed. The body cannot observe this,
+        so it need not be deterministic.
+        """
         for number, request in list(self._open.items()):
             if not only_unreferenced or request() is None:
                 del self._open[number]
@@ -217,7 +227,10 @@ class Replies:
             self.unstored.pop(number, None)
 
     def carried(self, identities: Iterable[str]) -> dict[str, UpdateReply]:
-        """Return the replies that a restart keeps for these signals. Beyond a total size, the rest become "expired"."""
+        """Return the replies to these updates, to be carried over a restart.
+
+        Once their total size exceeds ``MAX_CARRIED_REPLY_BYTES``, the remaining replies are replaced by "expired".
+        """
         known = dict(self.earlier)
         for number, signal in self.updates.items():
             known[signal.identity()] = self._stored.get(number, UpdateReply("unanswered"))

@@ -23,7 +23,8 @@ _OUTLINE_DEPTH: Final = 3
 _OUTLINE_KEYS: Final = 20
 _OUTLINE_ITEMS: Final = 3
 _OUTLINE_CHARS: Final = 60
-_OUTLINE_BYTES: Final = 1_000  # small enough for all commands of an entry to fit into the entry
+# One journal entry can hold the outlines of many calls, so each outline must be small for the entry to fit.
+_OUTLINE_BYTES: Final = 1_000
 
 
 # --- calls --------------------------------------------------------------------------------------
@@ -51,13 +52,15 @@ def _outline(value: Any, depth: int) -> Any:
         return _outline_text(value)
     if isinstance(value, dict):
         if not depth or len(value) > _OUTLINE_KEYS:
-            return {}  # matches any object, so that a new field stays harmless
+            # An empty outline matches any object, so new code can add a field without failing the replay.
+            return {}
         return {_outline(key, 0): _outline(item, depth - 1) for key, item in value.items()}
     if isinstance(value, list | tuple):
         if not depth or len(value) > _OUTLINE_ITEMS:
             return f"<{len(value)} items>"
         return [_outline(item, depth - 1) for item in value]
-    return repr(value) if isinstance(value, float) else value  # JSON has no NaN
+    # Store floats as text, because JSON cannot represent NaN.
+    return repr(value) if isinstance(value, float) else value
 
 
 def _outline_text(text: str) -> str:
@@ -68,14 +71,15 @@ def _outline_text(text: str) -> str:
 
 
 def outlines_match(recorded: Any, asked: Any) -> bool:
-    """Return whether two outlines agree in all fields that both have."""
+    """Return whether two outlines (shortened call arguments) agree in all fields that both have."""
     if isinstance(recorded, dict) and isinstance(asked, dict):
         return all(
             outlines_match(item, asked[key]) for key, item in recorded.items() if key in asked
         )
     if isinstance(recorded, list) and isinstance(asked, list):
         return len(recorded) == len(asked) and all(map(outlines_match, recorded, asked))
-    # A new field can make an outline one level shallower, which reduces a list to its length. So compare that form too.
+    # One outline may have a list where the other has only "<n items>", because larger arguments are cut off at a lower
+    # depth. So also compare each side with the shortened form of the other.
     return bool(
         recorded == asked or _outline(recorded, 0) == asked or recorded == _outline(asked, 0)
     )
@@ -102,7 +106,7 @@ def captured_by(function: Any) -> list[object]:
 
 
 def _fields_of(value: object) -> Iterable[object]:
-    if callable(value) and hasattr(value, "__name__"):  # code, not data
+    if callable(value) and hasattr(value, "__name__"):  # skip functions and classes
         return ()
     if hasattr(value, "__dict__"):
         return list(vars(value).values())
@@ -115,7 +119,7 @@ def _fields_of(value: object) -> Iterable[object]:
 
 
 def to_raw(value: object, max_bytes: int | None = None) -> Raw:
-    """Return JSON types as JSON text that fits into an entry.
+    """Encode a value as JSON text, and check that a journal entry can store it.
 
     Raises:
         TooLarge: the text exceeds ``max_bytes``, which is for arguments and results, or else ``MAX_PAYLOAD_BYTES``.

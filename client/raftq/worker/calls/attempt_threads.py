@@ -26,7 +26,10 @@ _current: Final = ContextVar["AttemptThreads | None"]("raftq_attempt_threads", d
 
 
 class AttemptThreads:
-    """Runs the function of one attempt, and waits for its calls in other threads if it is interrupted."""
+    """Runs the function of one attempt.
+
+    If the function is interrupted, this class waits for the calls that the function has passed to thread pools.
+    """
 
     __slots__ = ("contexts", "futures", "is_interrupted")
 
@@ -37,7 +40,11 @@ class AttemptThreads:
         self.contexts: WeakValueDictionary[int, Context] | None = None
 
     def call(self, function: Callable[..., Any], /, *args: Any) -> Any:
-        """Call a ``def`` function, and wait for its threads if it is interrupted. Call this in a separate context."""
+        """Call a ``def`` function.
+
+        If it is interrupted, wait for the calls that it has passed to thread pools. This method sets a context
+        variable, so run it in its own ``contextvars.Context``.
+        """
         _current.set(self)
         try:
             return function(*args)
@@ -46,7 +53,10 @@ class AttemptThreads:
                 time.sleep(POLL_S)
 
     async def await_(self, work: Awaitable[Any]) -> Any:
-        """Await ``work``, and wait for its threads if it is interrupted. Call this in a separate asyncio task.
+        """Await ``work``.
+
+        If it is interrupted, wait for the calls that it has passed to thread pools. This method sets a context
+        variable, so run it in its own asyncio task.
 
         Only a second cancellation ends that wait.
         """
@@ -81,7 +91,10 @@ def _is_entered(context: Context) -> bool:
 
 @cache
 def watch_threads() -> None:
-    """Wrap the methods that hand work to threads, once in a process. Outside of an attempt, they work as before."""
+    """Patch ``Executor.submit`` and ``Queue.put`` to record the work that an attempt passes to other threads.
+
+    The patch is applied once per process, and has no effect outside of an attempt.
+    """
     for executor in (futures.ThreadPoolExecutor, futures.ProcessPoolExecutor):
         executor.submit = _recording_future(executor.submit)  # type: ignore[method-assign] # a deliberate patch
     queue.Queue.put = _recording_context(queue.Queue.put)  # type: ignore[method-assign] # a deliberate patch

@@ -16,7 +16,10 @@ _POLL_S: Final = 0.02
 
 
 class ChildProcesses:
-    """The descendants of this process, except for children that predate this object, and their descendants."""
+    """The descendants of this process.
+
+    Child processes that already existed when this object was created are left out, and so are their descendants.
+    """
 
     def __init__(self) -> None:
         self._spared = {pid for pid, parent in parents().items() if parent == os.getpid()}

@@ -38,7 +38,10 @@ class RunningSteps(Protocol):
         """Return whether all running steps were interrupted long ago, and have not ended."""
 
     def abandon(self) -> None:
-        """Record the stuck steps as failed. This lets their retries begin, so call it only just before the exit."""
+        """Record the stuck steps as failed.
+
+        This lets their retries begin, so call this method only just before the worker exits.
+        """
 
 
 _DEFAULT_LIMITS: Final = NodeLimits()
@@ -89,7 +92,7 @@ class HandlerChannel:
         self.was_stop_seen = False
         """Whether the handler has seen that it should stop. If so, it may have skipped part of its work."""
 
-        # For handlers that raftq itself provides, such as the one that runs jobs.
+        # The following hooks are for handlers that raftq itself provides, such as the handler that runs jobs.
         self.on_id_conflict: HandlerFunction | None = None
         """Called instead of the worker's ``on_dependency`` if a commit fails only because of conflicting inserts."""
         self.after_commit: Callable[[Any, BaseException | None], None] | None = None
@@ -101,11 +104,12 @@ class HandlerChannel:
         """
         self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
         self.node_limits = _DEFAULT_LIMITS  # set by ``TaskRun``
-        self.streams: list[StreamWriter] = []  # see ``stream_writer``
+        # Empty until ``stream_writer`` creates the writer of the task's output stream.
+        self.streams: list[StreamWriter] = []
         self.steps: RunningSteps | None = None
         self.has_progressed = False  # whether this run of a job has set its progress
 
-        # For the write loop in :mod:`raftq.worker.leases.leases`.
+        # The handler's latest changes to its task. ``LeaseRenewer`` stores them in the background.
         self.latest_contents = UNCHANGED
         self.latest_status: Mapping[str, Any] | None = None
         self._wake_writer = wake_writer
@@ -115,7 +119,7 @@ class HandlerChannel:
         """Tell the handler to stop, and wake its waiting threads."""
         self._is_stopped = True
         for wakeup in list(self._waiting):
-            with suppress(RuntimeError):  # an earlier call has released it
+            with suppress(RuntimeError):  # an earlier ``stop`` has released this lock
                 wakeup.release()
 
     def should_stop(self) -> bool:
@@ -137,12 +141,18 @@ class HandlerChannel:
     def change_contents(
         self, value: object = UNSET, job_header: dict[str, Any] | None = None
     ) -> None:
-        """Set a new value or job header for the write loop to store. A handler uses only one of the two."""
+        """Set a new value or job header for the task, which ``LeaseRenewer`` stores in the background.
+
+        Each call replaces both, so a handler must set only values or only job headers.
+        """
         self.latest_contents = Contents(value, job_header)
         self._wake()
 
     def change_status(self, fields: Mapping[str, Any]) -> None:
-        """Set a workflow's status, as arguments of ``Task.change``. The write loop stores it; the commit does not."""
+        """Set a workflow's status, given as keyword arguments of ``Task.change``.
+
+        ``LeaseRenewer`` stores the status in the background. The task's final commit does not include it.
+        """
         self.latest_status = fields
         self._wake()
 
@@ -152,14 +162,17 @@ class HandlerChannel:
             self._wake_writer()
 
     def contents_to_write(self) -> Contents:
-        """For the writer: return the last contents that were set. The next change wakes the writer again."""
+        """Return the handler's latest value or job header, for the background loop that stores it.
+
+        After this call, the handler's next change wakes that loop again.
+        """
         self._is_writer_woken = False
         return self.latest_contents
 
     def stream_writer(self) -> StreamWriter:
         """Return the writer of the task's stream, which is created on demand.
 
-        If two threads create one at once, both use the first, so no lock is needed.
+        If two threads each append a writer at the same time, both return ``streams[0]``, so no lock is needed.
         """
         if not self.streams:
             assert self.new_stream is not None
@@ -199,7 +212,8 @@ class Context:
     __slots__ = ("_channel", "is_worker_stopping", "lost", "task")
 
     def __init__(self, task: Task, wake_writer: Callable[[], object] | None = None) -> None:
-        self.task = task  # as it was claimed; renewals do not update it
+        # The task as it was claimed. Lease renewals do not update this copy.
+        self.task = task
         self._channel = HandlerChannel(task, wake_writer)
         self.lost: StopFlag = StopFlag(self._channel)
         self.is_worker_stopping = False
@@ -236,8 +250,9 @@ class HandlerFunction:
 
     function: Callable[..., Any]
     is_async: bool
-    arguments: int  # how many it takes: 1 or 2
-    uses_context_call: bool = False  # see the decorator of this name
+    arguments: int  # how many arguments the function takes: 1 or 2
+    # Whether the function itself chooses which part of it can be interrupted, by using ``HandlerChannel.call``.
+    uses_context_call: bool = False
 
     def start(
         self,
@@ -285,7 +300,9 @@ def uses_context_call(handler: HandlerT) -> HandlerT:
 
 
 def wrap_handler(handler: Callable[..., Any]) -> HandlerFunction:
-    """Inspect how to call a handler. It gets a second argument only if it requires one.
+    """Return a handler together with how to call it.
+
+    The handler is given a second argument only if its signature has two required positional parameters.
 
     Raises:
         TypeError: the handler is not callable.

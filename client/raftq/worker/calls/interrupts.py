@@ -32,7 +32,8 @@ class InterruptibleCall:
         self._gate = threading.Lock()
         self._reason: BaseException | None = None
         self._thread = 0  # the id of the thread; 0 until the call has begun
-        self.was_caught = False  # once ``run`` has ended: whether the function caught the exception
+        # Whether the function caught the interrupting exception. This is valid only after ``run`` has ended.
+        self.was_caught = False
 
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call the function and return its result, even if an interruption was requested just as it returned.
@@ -41,7 +42,8 @@ class InterruptibleCall:
         """
         result: Any = _NO_RESULT
         traceback = None
-        try:  # covers all code in which the exception can be raised
+        # ``FunctionStopped`` can arrive at any line, even in the ``finally`` block, so this ``try`` covers both.
+        try:
             try:
                 self._thread = threading.get_ident()
                 if self._reason is None:
@@ -58,7 +60,7 @@ class InterruptibleCall:
         if result is _NO_RESULT:
             # ``_reason`` is None if the function has raised ``FunctionStopped`` itself.
             reason = self._reason or FunctionStopped()
-            self._reason = None  # part of the reference cycle below
+            self._reason = None  # avoids a reference cycle through the error's traceback
             try:
                 raise reason.with_traceback(traceback) from None
             finally:
@@ -85,7 +87,8 @@ def call_directly(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
 def _discard_pending(thread: int) -> None:
     """Discard a pending exception of this thread, by replacing it with a new one that arrives within this ``try``.
 
-    Clearing it with NULL would not do: CPython 3.11 then keeps looking for it, and hangs in the next traced function.
+    The C API can also clear a pending exception, with NULL. But CPython 3.11 then keeps looking for the exception, and
+    hangs in the next traced function.
     """
     try:  # noqa: SIM105 - the exception could be raised inside ``suppress``
         _raise_in_thread(thread, FunctionStopped)
@@ -110,7 +113,7 @@ def _raise_in_thread(thread: int, exception: type[BaseException]) -> bool:
         return False
     try:
         import ctypes  # noqa: PLC0415 - few workers ever need it
-    except ImportError:  # Python was built without it
+    except ImportError:  # this Python was built without ctypes
         return False
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(exception))
     return True

@@ -36,5 +36,5 @@ else:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
 
     def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
-        """Return the annotations of a function. Those of an ``AsyncMock`` are None."""
+        """Return the annotations of a function, or {} if ``__annotations__`` is None, as on an ``AsyncMock``."""
         return getattr(function, "__annotations__", None) or {}

@@ -55,7 +55,7 @@ class DaemonThreads:
         self.unawaited: set[asyncio.Future[Any]] = set()
         self.has_new_results = False  # whether a call has ended since the last ``wait_for_threads``
 
-        # Calls on their way to the threads. The lock guards this group.
+        # The lock guards the queue of calls that wait for a thread, and the three thread counts below.
         self._lock = threading.Lock()
         self._queued: deque[_QueuedCall] = deque()
         self._thread_count = 0
@@ -91,7 +91,8 @@ class DaemonThreads:
         """Drop the queued calls, and let each thread end after its current call. Does not wait."""
         _pools.discard(self)
         with self._lock:
-            # Without this, a thread could start another thread for a queued call, and nothing would stop the new one.
+            # Drop the queued calls. Otherwise a thread could start a new thread for one of them, and the new thread
+            # would never be told to end.
             self._queued.clear()
             for _ in range(self._thread_count):
                 self._wakeups.put(False)
@@ -136,11 +137,12 @@ class DaemonThreads:
         result: object = None
         try:
             result = function()
-        except StopIteration as stopped:  # Future.set_exception refuses it
+        except StopIteration as stopped:  # a future cannot hold a StopIteration
             error = RuntimeError(f"the handler raised {stopped!r}")
         except BaseException as raised:  # noqa: BLE001 - every exception is passed to the future
             error = raised
-        # Count this thread as seeking before it posts the result, so that the next call need not wake another thread.
+        # Count this thread as seeking (about to check the queue) before it posts the result. If the result leads to a
+        # new call, ``start`` then need not wake another thread.
         with self._lock:
             self._seeking_count += 1
         self._post_result(future, result, error)

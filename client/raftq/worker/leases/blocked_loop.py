@@ -19,7 +19,8 @@ from raftq.worker.leases import os_threads
 from raftq.worker.leases.leases import Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8
-# The event loop renews a lease when half of it is over. After this fraction, the thread steps in.
+# The event loop normally renews a lease when half of it is over. If a lease is still not renewed after this fraction of
+# its length, the thread renews it.
 OVERDUE: Final = 5 / 8
 ADVICE: Final = "Write such a handler with def, or use asyncio.to_thread in it"
 
@@ -44,14 +45,16 @@ class FallbackRenewer:
         self._lease_s = lease_s
         self._open_client = open_client
         self._advice = advice
-        self._running = os_threads.new_lock()  # held until ``stop``
+        # This lock serves as the stop signal: ``stop`` releases it, which ends the thread.
+        self._running = os_threads.new_lock()
         self._running.acquire()
         self._loop = asyncio.get_running_loop()
         os_threads.start_daemon(self._watch, "raftq-leases")
 
     def stop(self) -> None:
         """End the thread; does not wait."""
-        with suppress(RuntimeError):  # it was stopped before
+        # ``stop`` was already called
+        with suppress(RuntimeError):
             self._running.release()
 
     def _watch(self) -> None:
@@ -61,7 +64,7 @@ class FallbackRenewer:
             if not self._leases.overdue(OVERDUE) or self._is_loop_responsive(pause_s / 2):
                 continue
             taken = self._leases.begin_fallback(OVERDUE)
-            if not taken:  # the event loop has renewed them in the meantime
+            if not taken:  # the event loop has renewed the leases in the meantime
                 continue
             renewed: list[Task] = []
             try:
@@ -108,13 +111,13 @@ async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[
     current = await client.tasks(
         id=known, claimant=client.claimant, limit=len(known), omit_values=True
     )
-    # A task with more claims has been claimed again, so this lease of it is lost.
+    # Leave out a task whose claim count has changed. It was claimed again, so the known lease is lost.
     held = {
         task.id: replace(known[task.id], version=task.version)
         for task in current
         if task.claims == known[task.id].claims
     }
-    # Read the values of tasks that were changed meanwhile, because the reply to a renewal has none.
+    # Read the values of tasks that were changed meanwhile, because the reply to a renewal does not include values.
     changed_ids = [task.id for task in held.values() if task.version != known[task.id].version]
     if changed_ids:
         for task in await client.tasks(id=changed_ids, limit=len(changed_ids)):

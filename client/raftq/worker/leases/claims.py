@@ -12,8 +12,8 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
-# How long a retried claim waits. It is short, because the caller may want other queues by now. It is not 0, because the
-# client withdraws a cancelled claim only if that claim waits.
+# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. It is
+# not 0, because on a cancellation, the client withdraws only a claim that was sent with a wait.
 RETRY_WAIT_S: Final = 0.1
 READY_WAIT_S: Final = 0.001
 
@@ -21,11 +21,15 @@ READY_WAIT_S: Final = 0.001
 class _Claim(NamedTuple):
     queues: Sequence[str]
     limit: int
-    key: str = ""  # set after an unknown outcome
+    # The idempotency key for a retry. It is empty unless this claim was sent and its outcome is unknown.
+    key: str = ""
 
 
 class Claims:
-    """The consecutive claims of one loop, which wait up to ``wait_s`` for tasks, or batches from ``batch_queues``."""
+    """Sends claim requests, one after another.
+
+    Each waits up to ``wait_s`` for tasks. From ``batch_queues``, whole batches are claimed instead of single tasks.
+    """
 
     def __init__(
         self, client: AsyncClient, lease_s: float, wait_s: float, batch_queues: Collection[str] = ()
@@ -67,7 +71,8 @@ class Claims:
             )
         except OutcomeUnknown as error:
             self._unresolved = claim._replace(key=error.idempotency_key)
-            # The caller must see why the cluster refuses the retries, such as for a missing permission.
+            # If the cluster has refused the client's retries, for example for a missing permission, raise that refusal,
+            # so that the caller sees the real problem.
             if isinstance(refusal := error.__cause__, RaftqError) and not refusal.retryable:
                 raise refusal from None
             raise

@@ -61,7 +61,8 @@ from raftq.worker.stats import WorkerStats
 
 T = TypeVar("T")
 
-RENEW_EARLIEST: Final = 1 / 3  # a task joins a renewal once this fraction of its lease has passed
+# A renewal request also includes each other lease of which at least this fraction has passed.
+RENEW_EARLIEST: Final = 1 / 3
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
 MAX_BATCH: Final = 1_000  # a node's limit on the tasks in one renewal
 # The backoff between failed renewals: short, so that several retries fit into the second half of a lease.
@@ -85,9 +86,11 @@ GIL_ADVICE: Final = (
 )
 
 MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
-WATCH_S: Final = 0.5  # the interval between reads of the watched tasks
+# The interval at which the tasks given to ``LeaseRenewer.watch`` are polled for cancellations and changes.
+WATCH_S: Final = 0.5
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
-WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
+# The write rate for one task's value, so that a large value is written less often than every ``WRITE_S``.
+WRITE_BYTES_PER_S: Final = 100_000
 
 _log = logging.getLogger("raftq.worker")
 
@@ -121,21 +124,27 @@ class Lease:
         self.context = Context(task, wake_writer)
         self.channel = channel_of(self.context)
         self.end_reason: EndReason | None = None
-        self.is_cancelled = False  # a cancelled task is still renewed, but gets no new values
+        # The lease of a cancelled task is still renewed, but the values that its handler sets are no longer written.
+        self.is_cancelled = False
 
-        # The length of the lease at the claim or the last renewal, and times by the worker's monotonic clock.
+        # ``granted_s`` is the length of the lease at the claim or the last renewal. ``held_since`` and ``expires_at``
+        # are times on the worker's monotonic clock.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
         self.held_since = now
         self.expires_at = now + self.granted_s
 
-        # Who uses the task. If nobody does, the lease is idle.
+        # The next three flags show which request is using the task's version. While one is set, the event loop starts
+        # no renewal or write.
         self.is_pinned = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease
         self.is_commit_repeatable = False
-        """Whether a fallback may renew the lease during its commit, which the holder then sends again."""
+        """Whether the fallback thread may renew the lease during a commit.
 
-        # Set by ``ValueWrites``.
+        Such a renewal can make the commit fail on an outdated version, so the lease's holder must then send it again.
+        """
+
+        # ``ValueWrites`` records here what it has sent, and when, so that nothing is sent twice.
         self.written = UNCHANGED  # the last contents from the handler that were written or refused
         self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
@@ -143,10 +152,14 @@ class Lease:
         # Set by the task's ``TaskRun``.
         self.on_end: Callable[[], None] | None = None  # called by ``end``
         self.on_cancelled: Callable[[], None] | None = None  # called by ``check_cancelled``
-        self.follows_changes = False  # see ``QueueConfig``
+        # Whether the handler continues if another client changes the task. If False, the lease then counts as lost.
+        self.follows_changes = False
 
     def check_cancelled(self) -> None:
-        """Tell the run if ``task`` shows a cancellation since the claim. Without a run, the lease counts as lost."""
+        """Call ``on_cancelled`` once if the task was cancelled after its claim.
+
+        If that callback is not set, end the lease as lost instead.
+        """
         if self.task.cancelled and not (self.is_cancelled or self.context.task.cancelled):
             self.is_cancelled = True
             if self.on_cancelled is None:
@@ -171,7 +184,10 @@ class Lease:
         return self.expires_at - self.granted_s * (1 - fraction)
 
     def newest_task(self) -> Task:
-        """Return the task with the last contents that its handler has set, unless they cannot be encoded."""
+        """Return the task with the latest value or job header that its handler has set.
+
+        If that value or header cannot be encoded, log a warning, and return the task as it is stored.
+        """
         contents = self.unwritten()
         if contents is UNCHANGED:
             return self.task
@@ -187,7 +203,7 @@ class Lease:
         return msgspec.structs.replace(self.task, value_json=text, value_bytes=data)
 
     def unwritten(self) -> Contents:
-        """Return the handler's contents that still have to be written, or ``UNCHANGED``."""
+        """Return the value or job header that the handler has set, or ``UNCHANGED`` if nothing is left to write."""
         contents = self.channel.latest_contents
         return UNCHANGED if contents is self.written or self.is_cancelled else contents
 
@@ -208,33 +224,37 @@ class LeaseRenewer:
         self._clock = clock
         self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
-        self._watched: set[str] = set()  # task ids
+        self._watched: set[str] = set()  # the ids of the tasks that ``watch`` polls
         self._request_done = asyncio.Event()  # wakes ``pin`` after a renewal, write or fallback
-        # Completes when the last queued upload has ended.
+        # Large requests ("uploads") are sent one at a time. This future completes when the last in line has ended.
         self._last_upload: asyncio.Future[None] | None = None
 
-        # The fallback thread.
+        # When the fallback thread, which renews leases while the event loop is blocked, began its latest renewal.
         self._fallback_began_s = 0.0
         self._lock = os_threads.new_lock()
-        """Keeps ``begin_fallback`` from taking a lease that is being pinned, and two ``_extend`` from overlapping."""
+        """Guards the leases against the fallback thread.
 
-        # The two loops sleep on these alarms.
+        That thread must not take a lease whose commit is just starting, nor record a new version (``_extend``) at the
+        same time as the event loop.
+        """
+
+        # The loop that renews leases and the loop that writes values sleep on these alarms.
         self._renewal_alarm = Alarm(clock)
         self._write_alarm = Alarm(clock)
         self._is_wakeup_scheduled = False  # whether a handler's thread is waking the write loop
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()  # the thread of the event loop
-        self._running: set[asyncio.Task[None]] = set()  # see ``_spawn``
+        self._running: set[asyncio.Task[None]] = set()  # the background tasks from ``_spawn``
         self._crashed: asyncio.Future[None] = self._loop.create_future()
 
     def __iter__(self) -> Iterator[Lease]:
         return iter(list(self._leases.values()))
 
     def hold(self, task: Task, claimed_s: float | None = None) -> Lease:
-        """Start renewing the lease of a task that was claimed at that monotonic time, or just now."""
+        """Start renewing the lease of a task. ``claimed_s`` is the monotonic time of its claim, by default now."""
         now = self._clock.monotonic() if claimed_s is None else claimed_s
-        # If this worker still runs an earlier claim of the task, stop that run. The node might accept its commit,
-        # because after a restore both claims can have the same version.
+        # If this worker still runs an earlier claim of the task, stop that run. The node might accept the earlier run's
+        # commit, because after a restore from a backup, both claims can have the same version.
         if (earlier := self._leases.get(task.id)) is not None and not earlier.is_pinned:
             self._mark_lost(earlier, "reclaimed")
         lease = Lease(task, now, self._wake_for_value)
@@ -249,7 +269,10 @@ class LeaseRenewer:
             del self._leases[lease.task.id]
 
     def try_pin(self, lease: Lease) -> bool:
-        """Pin a lease without waiting. Return False if a renewal is in progress: then await ``pin``."""
+        """Pause the renewals of a lease, so that its task's version stays the same for a commit.
+
+        Return False if a renewal or write is still in progress. The caller must then await ``pin``.
+        """
         with self._lock:
             lease.is_pinned = True
             return not (lease.is_in_request or lease.is_in_fallback)
@@ -274,7 +297,10 @@ class LeaseRenewer:
         self._wake_for_idle([lease])
 
     async def write_expired_leases(self, lease: Lease, count: int) -> None:
-        """Set a task's ``expired_leases``, unless it is lost or cancelled first. The lease must not be pinned."""
+        """Store ``count`` as a task's ``expired_leases``, unless the task is lost or cancelled first.
+
+        The caller must not have paused the lease's renewals with ``pin``.
+        """
         while lease.task.expired_leases != count and not (lease.end_reason or lease.is_cancelled):
             await self.pin(lease)
             self._begin_request([lease])
@@ -305,9 +331,11 @@ class LeaseRenewer:
         job_header: dict[str, Any],
         commit: Callable[[Change], Awaitable[Exception | None]],
     ) -> bool:
-        """Write a job's header as part of the caller's request. ``commit`` sends it, and returns its error or None.
+        """Store a job's header in the same transaction as a request of the caller.
 
-        Return False if no such request was applied. The header is then written later, like any other.
+        ``commit(change)`` must send that request with the header's change added, and return the error or None.
+
+        Return False if the request was not applied. The background write loop then stores the header later.
         """
         lease = self._leases.get(task.id)
         while lease is not None and not lease.end_reason:
@@ -334,9 +362,13 @@ class LeaseRenewer:
     async def upload(
         self, leases: list[Lease], size_bytes: int, send: Callable[[], Awaitable[None]]
     ) -> None:
-        """Wait for the earlier large requests, extend leases to cover one of this size, and then ``send`` it.
+        """Send a large request by calling ``send``, after all earlier large requests have ended.
 
-        The caller must have pinned the leases or begun a request. Their versions change, and they may be lost.
+        ``leases`` cannot be renewed during the transfer, so they are first extended by the time that ``size_bytes`` may
+        take.
+
+        The caller must have paused the normal renewals of the leases, with ``pin`` or ``_begin_request``. Extending a
+        lease changes its task's version, and may reveal that the lease is lost.
         """
         previous = self._last_upload
         own = self._loop.create_future()
@@ -381,7 +413,7 @@ class LeaseRenewer:
     # --- fallback -------------------------------------------------------------------------------
 
     def overdue(self, fraction: float) -> list[Lease]:
-        """Return the leases that a fallback may take: those that have used up ``fraction`` of their time."""
+        """Return the leases that have used up ``fraction`` of their time, and that the fallback thread may renew."""
         now = self._clock.monotonic()
         return [
             lease
@@ -406,12 +438,16 @@ class LeaseRenewer:
         with self._lock:
             for lease in taken:
                 if task := tasks.get(lease.task.id):
-                    # Count from the start of the fallback, because in a busy process the response may be read late.
+                    # Compute the expiry from the time at which the renewal began, because a busy process may read the
+                    # response late.
                     self._extend(lease, task, self._fallback_began_s)
                 lease.is_in_fallback = False
 
     def resume_after_fallback(self) -> None:
-        """Resume after a fallback. Called in the event loop."""
+        """Report cancellations and wake waiting requests after the fallback thread has renewed leases.
+
+        Called in the event loop.
+        """
         for lease in self:
             lease.check_cancelled()
         self._request_done.set()
@@ -470,7 +506,7 @@ class LeaseRenewer:
     async def _read_watched(self) -> None:
         """Poll the watched tasks, and renew those that have changed, which reveals a cancellation or a lost lease.
 
-        Polling uses reads, because unlike renewals they need no log entry.
+        Polling uses reads, because unlike renewals they write nothing to the cluster's log.
         """
         while self._watched:
             await self._clock.sleep(WATCH_S)
@@ -481,7 +517,8 @@ class LeaseRenewer:
                     for lease in leases[at : at + MAX_BATCH]
                 }
                 ids = [id_ for id_, _ in batch]
-                with suppress(RaftqError):  # a lasting error also hits the renewals, which log it
+                # Ignore errors here. If an error persists, the next renewal gets it too, and logs it.
+                with suppress(RaftqError):
                     for task in await self._client.tasks(id=ids, limit=len(ids), omit_values=True):
                         batch.pop((task.id, task.version), None)
                     if changed := [lease for lease in batch.values() if lease.is_idle()]:
@@ -501,7 +538,7 @@ class LeaseRenewer:
         except PermissionDenied:
             if len(batch) == 1:
                 self._mark_lost(batch[0], "forbidden")
-            else:  # one such task makes the node refuse the whole batch, so try each half alone
+            else:  # one forbidden task makes the node refuse the whole batch, so try each half
                 half = len(batch) // 2
                 await self._renew(batch[:half], extra_s)
                 await self._renew(batch[half:], extra_s)
@@ -553,7 +590,10 @@ class LeaseRenewer:
                 self._loop.call_soon_threadsafe(self._write_alarm.set)
 
     def _wake_for_idle(self, leases: Iterable[Lease]) -> None:
-        """Wake the loops for leases that have become idle, because the loops have planned their sleep without them."""
+        """Wake the write loop, and if needed the renewal loop, because these leases are no longer in use.
+
+        The loops skip leases that are in use when they compute how long to sleep, so they might wake too late.
+        """
         self._write_alarm.set()
         for lease in leases:
             if lease.due_at(RENEW_LATEST) < self._renewal_alarm.at:
@@ -582,7 +622,7 @@ class LeaseRenewer:
         with self._lock:
             for task in reply.renewed:
                 self._extend(leases[task.id], task, began_s)
-                if is_renewal:  # the settings of the queue may have changed the length
+                if is_renewal:  # the queue's settings may have changed the lease's length
                     leases[task.id].granted_s = _remaining_s(task)
         for lease in batch:
             lease.check_cancelled()
@@ -590,7 +630,9 @@ class LeaseRenewer:
         for lost in reply.lost:
             lease = leases[lost.id]
             if lease.is_in_fallback or lease.task.version != sent_versions[lost.id]:
-                continue  # a fallback may have caused the conflict; if not, the next renewal reports it again
+                # The fallback thread's own renewal may have caused this conflict, so ignore it. If the lease is really
+                # lost, the next renewal reports that again.
+                continue
             if lost.reason == "version" and lease.follows_changes:
                 changed.append(lease)
             else:
@@ -610,13 +652,15 @@ class LeaseRenewer:
         try:
             tasks, _ = await self._retry(read, len(ids))
         except PermissionDenied:
-            tasks = []  # without its version, a task can be neither renewed nor committed
+            # Treat all the tasks as lost. Without its current version, a task can be neither renewed nor committed.
+            tasks = []
         held = {task.id: task for task in tasks}
         for lease in changed:
             task = held.get(lease.task.id)
             if task is None or not lease.follows_changes or self._leases.get(task.id) is not lease:
                 self._mark_lost(lease, "version")
-            # An older version than before the read means that the cluster was restored from a backup.
+            # Adopt a newer version. Also adopt a version that is older than the one known before the read, which means
+            # that the cluster was restored from a backup.
             elif task.version > lease.task.version or task.version < known_versions[task.id]:
                 lease.task = task  # the lease's expiry time stays the same
                 lease.check_cancelled()
@@ -624,11 +668,12 @@ class LeaseRenewer:
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
         """Retry a request until it succeeds. Return the response and the earliest time it may have been applied.
 
-        Only a missing permission ends the retries: it raises PermissionDenied. An unknown token does not, because a
-        rotated token will soon be in its file. Meanwhile the handlers keep running, and ``pin`` waits. If another
-        worker has claimed a task by then, the response says so.
+        Only a missing permission ends the retries: it raises PermissionDenied. A request with an unknown token is
+        retried, because the token may just be being rotated. Meanwhile the handlers keep running, and ``pin`` waits. If
+        another worker has claimed a task by then, the response says so.
         """
-        key = ""  # set after an unknown outcome; all further attempts must use it
+        # The idempotency key. Once an attempt has an unknown outcome, all further attempts reuse that attempt's key.
+        key = ""
         began_s = self._clock.monotonic()
         tries = 0
         while True:
@@ -656,7 +701,8 @@ class LeaseRenewer:
             _log.warning(text, task.id, task.queue, cause, advice)
             lease.end("lost")
         elif lease.is_pinned:
-            # The drain has already ended this lease. Mark it as lost, so that its commit is not retried forever.
+            # The worker's shutdown has already set ``end_reason`` to "drain". Change that to "lost", so that the task's
+            # commit is not retried forever.
             lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
@@ -668,7 +714,7 @@ class LeaseRenewer:
 
 
 def _remaining_s(task: Task) -> float:
-    """Return how much of its lease a task had left when it got this version."""
+    """Return how many seconds of its lease a task had left when the node last modified it."""
     return max(0.001, (task.at - task.modified) / 1_000)
 
 
@@ -691,7 +737,10 @@ def write_at(lease: Lease) -> float:
 
 
 def first_batch(leases: list[Lease]) -> list[Lease]:
-    """Return the first leases whose values fit into one request; at least one, if there is any."""
+    """Return the longest prefix of ``leases`` whose values fit into one request.
+
+    The first lease is always included, even if its value is too large.
+    """
     totals = accumulate([_value_bytes(lease) for lease in leases])
     fitting = [
         lease for lease, total in zip(leases, totals, strict=True) if total <= MAX_BATCH_BYTES
@@ -709,7 +758,8 @@ class ValueWrites:
         self._client = client
         self._clock = clock
         self._writes = [_write_of(lease) for lease in batch]
-        self.upload_bytes = 0  # the size of a large request that was not sent
+        # If the request is so large that the leases must be extended first, ``send`` only sets this to its size.
+        self.upload_bytes = 0
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
 
@@ -722,8 +772,8 @@ class ValueWrites:
         - A retryable error is raised, and the caller sends the request again.
         """
         changes = [write.change for write in self._writes]
-        # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is capacity,
-        # because these leases are not renewed meanwhile.
+        # Turn off the client's waiting for free space in a full cluster. These leases are not renewed during the
+        # request, so they could expire during such a wait.
         token = WAITS_FOR_CAPACITY.set(False)
         mode_token = UPLOAD_MODE.set(self._mode)
         try:
@@ -747,7 +797,11 @@ class ValueWrites:
         return Renewed(renewed=modified.changed, lost=[])
 
     def _record_refusal(self, error: RaftqError) -> None:
-        """Ask for a batch to be split. Postpone a single value if the cluster is full, and otherwise drop it."""
+        """Handle a refused write.
+
+        If it had several values, tell the caller to send them one by one. A single value is retried later if the
+        cluster is full, and is dropped after any other error.
+        """
         if len(self._writes) > 1:  # the error does not say which value is bad
             self.needs_splitting = True
             return
@@ -755,14 +809,15 @@ class ValueWrites:
         lease.written_at = self._clock.monotonic()
         if error.code != "store_full":
             _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
-            self._writes[0].mark_written()  # so that it is not sent again
+            self._writes[0].mark_written()  # so that the refused value is not sent again
 
 
 def _write_of(lease: Lease) -> _Write:
     contents = lease.channel.contents_to_write()
     status = lease.channel.latest_status
     value, job_header = UNCHANGED if contents is lease.written else contents
-    # The task keeps its expired leases, because a handler that reports progress can still crash the process.
+    # Pass the task's count of expired leases, so that this change does not reset it. The count detects tasks that crash
+    # their workers, and a handler that reports progress can still do that.
     kept = lease.task.expired_leases or None
     change = lease.task.change(
         value=value, job_header=job_header, expired_leases=kept, **status or {}

@@ -23,7 +23,8 @@ from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
 STDERR_HANDLER: Final = "raftq.stderr"  # the name of the handler of ``logging_to_stderr``
-# More lines never fit into ``MAX_LOG_BYTES``, because each begins with a time and a level.
+# The number of lines to buffer. Each line begins with a time and a level, so more would never fit into
+# ``MAX_LOG_BYTES``.
 _MAX_LINES: Final = 128
 _NOTE_BYTES: Final = 40  # the space for the note that says how many lines were dropped
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
@@ -38,10 +39,15 @@ class Lines:
         self.level = level
         self.last: deque[str] = deque(maxlen=_MAX_LINES)
         self.count = 0
-        self.pinned: tuple[list[str], int] | None = None  # ``last`` and ``count`` at ``pin``
+        # Copies of ``last`` and ``count`` from the latest call of ``pin``, or None if it was never called.
+        self.pinned: tuple[list[str], int] | None = None
 
     def pin(self) -> None:
-        """Reserve half of the space for the lines so far, which may explain a failure. Only the last call counts."""
+        """Keep later lines from displacing the lines logged so far, which may explain a failure.
+
+        Half of ``MAX_LOG_BYTES`` is reserved for these lines. Each call replaces the lines that an earlier call has
+        saved.
+        """
         self.pinned = [*self.last], self.count
 
     def text(self) -> str:
@@ -54,7 +60,11 @@ class Lines:
 
 
 def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
-    """Return the last lines that fit into ``max_bytes``, preceded by a note on how many of ``count`` were dropped."""
+    """Return the last of ``lines`` that fit into ``max_bytes``.
+
+    ``count`` is the number of lines ever logged. If some are left out, the result begins with a note that says how
+    many.
+    """
     data = "\n".join(lines).encode(errors="replace")
     if len(data) <= max_bytes and len(lines) < _MAX_LINES:
         return data
@@ -134,7 +144,8 @@ def _is_for(handler: JobLogHandler, record: logging.LogRecord) -> bool:
     # exception wherever the garbage collector happens to run.
     if name == "asyncio" or name.startswith("raftq."):
         return False
-    logger = logging.root.manager.loggerDict.get(name, logging.root)  # ``getLogger`` takes a lock
+    # Look the logger up directly, because ``getLogger`` takes a lock, which is unsafe in a signal handler.
+    logger = logging.root.manager.loggerDict.get(name, logging.root)
     while isinstance(logger, logging.Logger):
         for other in logger.handlers:
             if isinstance(other, JobLogHandler):
@@ -162,7 +173,8 @@ def _message_of(record: logging.LogRecord) -> str:
 
 
 def _line_of(record: logging.LogRecord, message: str) -> str:
-    if not message.isprintable():  # indent further lines, so that they cannot pass for records
+    # Indent the continuation lines of a message, so that they cannot be mistaken for separate records.
+    if not message.isprintable():
         message = "\n  ".join(_COLORS.sub("", message).splitlines())
     if len(message) > MAX_MESSAGE_CHARS:
         message = f"{message[: MAX_MESSAGE_CHARS - 1]}…"
@@ -175,7 +187,7 @@ def _time_text(ms: int) -> str:
 
 
 class _RootCapture:
-    """The changes to the root logger that the workers of a process share. The last one to stop undoes them."""
+    """Sets up the root logger to capture job logs. The last worker of the process to stop undoes the setup."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -201,12 +213,14 @@ class _RootCapture:
         if self._workers == 1:
             has_handler = any(handler.name != STDERR_HANDLER for handler in root.handlers)
             self._is_configured = has_handler or root.level != logging.WARNING
-        # Keep warnings on stderr: Python stops using ``lastResort`` as soon as any handler exists.
+        # Python prints warnings to stderr through ``lastResort`` only while no handler exists. A handler is about to be
+        # added, so add ``lastResort`` explicitly to keep those warnings.
         if not root.handlers and logging.lastResort:
             self._add(logging.lastResort)
         if not any(isinstance(handler, JobLogHandler) for handler in root.handlers):
             self._add(JobLogHandler())
-        # Lower the default level, because records below it are never created.
+        # Lower the root logger's level, unless the application has configured logging. Records below that level are
+        # never created, so they could not be captured.
         if root.level > level and not self._is_configured:
             self._undo.callback(root.setLevel, root.level)
             root.setLevel(level)

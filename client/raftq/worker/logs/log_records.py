@@ -16,9 +16,12 @@ from raftq.worker.logs.contexts import running_task
 _NO_JOB: Final = {"raftq_job_id": "-", "raftq_function": "-", "raftq_attempt": 0}
 
 
-@cache  # so it runs once in a process
+@cache  # the record factory must be wrapped only once per process
 def add_job_to_log_records() -> None:
-    """Give all records from now on the attributes of ``_NO_JOB``, with the values of the job that logs them."""
+    """Add the running job's id, function and attempt to all future log records.
+
+    Outside of a job, these attributes have the values in ``_NO_JOB``.
+    """
     create = logging.getLogRecordFactory()
 
     def create_with_job(*args: Any, **kwargs: Any) -> logging.LogRecord:

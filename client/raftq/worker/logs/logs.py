@@ -95,7 +95,9 @@ class TaskLog:
                 *args,
                 exc_info=exc_info,
                 extra=extra,
-                stacklevel=4,  # skips run_in_copy, this method, and its caller: mostly a helper in this module
+                # Skip three frames when naming the record's source: ``run_in_copy``, this method, and this method's
+                # caller, which is usually a helper in this module.
+                stacklevel=4,
             )
 
     def committed(self, completion: Completion, took_s: float) -> None:
@@ -122,7 +124,8 @@ class TaskLog:
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
-            # A map wakes its workflow after every few children, so log the repeats only at DEBUG.
+            # During a ``flow.map``, the workflow wakes and waits again after every few children. So log a wait for
+            # children at INFO only in the first claim.
             is_repeated = waits_for == "its children" and self.task.claims > 1
             level = logging.DEBUG if is_repeated else logging.INFO
             self(level, "%s is waiting for %s", name, waits_for, seconds=took_s)
@@ -131,7 +134,11 @@ class TaskLog:
             self(logging.INFO, text, name, took_s, pause, seconds=took_s)
 
     def _log_failure(self, completion: Completion, name: str, change: Change) -> None:
-        """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
+        """Log a failed attempt.
+
+        The record includes the exception (``exc_info``). Otherwise Sentry would put all failures with the same format
+        string into one group.
+        """
         error = completion.error
         is_retried = completion.kind == "retried"
         # By default, log the error text that is stored in the task.
@@ -149,7 +156,8 @@ class TaskLog:
             attempt = change.attempt or self.task.attempt
             text = "%s failed permanently and was moved to %s: %s"
             where = change.queue
-            if self.task.parent:  # name no queue, because the cluster decides where a child goes
+            # For a workflow's child, name the parent instead of a queue, because the cluster chooses that queue.
+            if self.task.parent:
                 text = "%s, a child of %s, failed permanently: %s"
                 where = self.task.parent
             self(logging.ERROR, text, name, where, why, exc_info=exc_info, attempt=attempt)
@@ -217,7 +225,8 @@ class _Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields = vars(record)
-        # ``log_records`` sets these fields. The worker's own lines get no prefix, because they already name their task.
+        # Prefix a job's log lines with the fields that ``add_job_to_log_records`` has set. The worker's own lines (with
+        # a field "task") get no prefix, because they already name their task.
         job = "[{raftq_function} {raftq_job_id} attempt {raftq_attempt}] "
         record.raftq_job = (
             job.format_map(fields) if fields.get("raftq_attempt") and "task" not in fields else ""
@@ -229,7 +238,8 @@ class _Formatter(logging.Formatter):
 def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) -> Iterator[None]:
     """Log raftq's records and other loggers' warnings to stderr, unless the program has configured log handlers."""
     logger = logging.getLogger("raftq")
-    # By default, logging.config disables all existing loggers. That is rarely meant for the worker's, so enable them.
+    # By default, ``logging.config`` disables all existing loggers. Programs rarely intend that for raftq's loggers, so
+    # enable them again.
     for name, other in logging.root.manager.loggerDict.items():
         if name.partition(".")[0] == "raftq" and isinstance(other, logging.Logger):
             other.disabled = False

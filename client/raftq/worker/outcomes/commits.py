@@ -29,16 +29,17 @@ from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.outcomes.completions import Operations, with_versions
 from raftq.worker.stats import WorkerStats
 
-# The maximum number of commits in one request. If all only delete tasks, without results, the limit is MAX_PARTS.
+# The maximum number of commits in one request. The higher limit ``MAX_PARTS`` applies instead if each commit only
+# deletes its task, without storing a result.
 MAX_MERGED_COMMITS: Final = 200
 MAX_MERGED_BYTES: Final = 4 * 2**20
 MAX_IN_FLIGHT: Final = 16  # the maximum number of concurrent merged requests
-# The minimum time between two requests, multiplied by the number in flight. Without it, a burst would reach
-# ``MAX_IN_FLIGHT``, and delay the next commit.
+# The next request is sent no sooner than this time per request in flight after the previous one. Without this spacing,
+# a burst of small requests would use up ``MAX_IN_FLIGHT``, and later commits would have to wait.
 SPACING_S: Final = 0.002
 RETRY: Final = Backoff(0.1, 5.0)  # the backoff between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
-# time, which still ends before the lease does.
+# time to two thirds, so the retries still end before the lease expires.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims", "emits")
 _FIELDS: Final = [field.name for field in fields(Modification)]
@@ -67,7 +68,7 @@ class _Commit:
 class Committer:
     """Commits modifications. It retries a commit until its outcome is known, and never applies it twice.
 
-    With ``leases``, it keeps the tasks of a large commit from expiring.
+    If ``leases`` is given, the leases of a large commit's tasks are extended, so that they outlast its transfer.
     """
 
     def __init__(
@@ -83,9 +84,10 @@ class Committer:
         self._stats = stats
         self._waiting: list[_Commit] = []
         self._is_scheduled = False  # whether ``_send_waiting`` is about to take a batch
-        # For each request in flight, the ids of the tasks to whose journals it appends.
+        # For each request in flight, the ids of the workflows whose journals that request appends to.
         self._in_flight: list[set[str]] = []
-        self._uploads: list[set[str]] = []  # the same ids for each large request, sent or queued
+        # Like ``_in_flight``, but for large requests, including those that still wait to be sent.
+        self._uploads: list[set[str]] = []
         self._sent_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._running: set[asyncio.Task[None]] = set()
@@ -148,8 +150,8 @@ class Committer:
             commit.operations for commit in batch if isinstance(commit.operations, Modification)
         ]
         changed = {change.id for part in parts for change in part.changes}
-        # Hold the batch back while an append to one of its tasks is in flight. An interrupted workflow does not wait
-        # for its append, and its release must not overtake that append.
+        # Hold the batch back if it changes a workflow whose journal append is still in flight. An interrupted workflow
+        # is released without waiting for its append, and the release must not reach the node first.
         if any(changed & appended for appended in self._in_flight):
             return
         if any(type(commit.operations) is not Target for commit in batch):
@@ -167,13 +169,17 @@ class Committer:
         self._schedule()
 
     async def _send(self, commits: Sequence[_Commit]) -> None:
-        """Send commits once. Retries run in the background, because later commits may free capacity for them."""
+        """Send commits in one request, without waiting for retries.
+
+        Retries run in the background, because a commit that a full queue has refused may need later commits to make
+        room.
+        """
         modification = _merge(commits)
         if any(
             change.id in appended for appended in self._uploads for change in modification.changes
         ):
-            # A release must not overtake a large append to its task. So pretend that each commit is large, which queues
-            # it separately behind that upload.
+            # A commit changes a workflow whose large journal append is not stored yet, and must not overtake that
+            # append. So pretend that each commit is large too, because large requests are sent in order.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
         else:
             error = await self._send_once(modification, "", "raise" if self._leases else "wait")
@@ -192,7 +198,10 @@ class Committer:
     async def _upload(
         self, commits: Sequence[_Commit], size_bytes: int, appended: set[str]
     ) -> None:
-        """Send a large request once, with the versions that its tasks have after their leases were extended."""
+        """Extend the leases of the commits' tasks, and then send the commits once, as one large request.
+
+        Extending a lease changes its task's version, so the commits are updated to the new versions.
+        """
         assert self._leases is not None
         modification = _merge(commits)
         began_s = self._clock.monotonic()
@@ -204,7 +213,8 @@ class Committer:
         }
 
         async def send() -> None:
-            # A task that was cancelled meanwhile keeps its old version, so that the node refuses its commit.
+            # Update the commits to the tasks' new versions. Skip a task that was cancelled meanwhile, so that the node
+            # refuses its commit as outdated.
             versions = {
                 lease.task.id: lease.task.version
                 for lease in was_cancelled
@@ -242,7 +252,8 @@ class Committer:
         4. The request is too large: send it without its log lines, or else without the results of its deletes.
         5. Otherwise report the error.
         """
-        key = ""  # set after an unknown outcome; all further attempts must use it
+        # The idempotency key. Once an attempt has an unknown outcome, all further attempts reuse that attempt's key.
+        key = ""
         tries = 0
         is_merged = len(commits) > 1
         now_s = self._clock.monotonic()
@@ -302,7 +313,10 @@ def _is_retryable(error: Exception) -> bool:
 
 
 def _smaller(modification: Modification) -> Modification | None:
-    """Return the modification without its logs, or else without the results of its deletes; None if it has neither."""
+    """Return a smaller form of a modification that was too large, or None if nothing can be left out.
+
+    If it has log lines, they are removed. If it has none, the results of its deletes are replaced by a short note.
+    """
     if any(getattr(part, "log", "") for part in (*modification.changes, *modification.deletes)):
         changes = [
             replace(change, log="") if isinstance(change, Change) else change

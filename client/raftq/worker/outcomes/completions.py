@@ -42,16 +42,20 @@ class Completion:
     is_restart: bool = False
     """Whether a workflow is released because it has called ``flow.restart``; for the log."""
     fallback: HandlerFunction | None = None
-    """If the commit is refused, this runs like a handler, with the task and the error. Its outcome is committed."""
+    """A function to call with the task and the error if the commit is refused.
+
+    It runs like a handler, and its outcome is committed instead.
+    """
     result: object = UNSET
-    """Set only by ``done_with``."""
+    """The result to store when the task is deleted. Only ``done_with`` sets it."""
 
     def for_version(
         self, version: int, id_: str, unwritten: Contents = UNCHANGED, log: str = ""
     ) -> Operations:
         """Return what to commit, updated to the task's version after all renewals, and with the attempt's log.
 
-        The handler has set ``unwritten`` while it ran. A value or job header in the task's change overrides it.
+        ``unwritten`` is a value or job header that the handler has set, but that is not stored yet. It is added to the
+        task's change, unless that change sets the same field.
         """
         modification = self.modification
         if modification is _EMPTY:
@@ -87,7 +91,7 @@ def done_with(result: object) -> Completion:
 
 
 def with_versions(operations: Operations, versions: dict[str, int]) -> Modification:
-    """Return the operations with new versions for the tasks with these ids."""
+    """Return the operations with updated task versions. ``versions`` maps task ids to their new versions."""
     parts = (
         operations if isinstance(operations, Modification) else Modification(deletes=[operations])
     )
@@ -131,8 +135,9 @@ def snooze_reason(snooze: Snooze) -> str:
 def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure.
 
-    The task goes to the back of its queue, so that a polling job cannot starve the others. A snooze of zero keeps its
-    place if the worker is stopping, or if the task is a workflow, whose runner snoozes to force a replay.
+    The task goes to the back of its queue, so that a polling job cannot starve the others. With a delay of zero, the
+    task keeps its position in two cases: the worker is stopping, or the task is a workflow. A workflow snoozes in this
+    way only to be replayed.
     """
     change = _release_change(task, snooze.delay_ms)
     if reason := snooze_reason(snooze):
@@ -145,7 +150,8 @@ def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool
         change = replace(change, err=snooze.err)
     if isinstance(snooze, IncompatibleCode):
         err = truncate(str(snooze))
-        # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
+        # If this was the task's first claim, reset its claim count. The task then still counts as never started, and so
+        # can still expire.
         is_unstarted = task.claims == 1
         change = replace(
             change,
@@ -160,7 +166,7 @@ def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool
 def release(
     task: Task, *, delay_ms: int = 0, stop_worker: bool = False, was_started: bool = True
 ) -> Completion:
-    """Release a task without counting a failure. For one that was not started, see ``Task.unclaim``."""
+    """Release a task without counting a failure. If its handler never started, undo the claim with ``Task.unclaim``."""
     change = (
         _release_change(task, delay_ms) if was_started else task.unclaim(delay=delay_ms / 1_000)
     )
@@ -174,7 +180,8 @@ def release_cancelled(task: Task) -> Completion:
 
 
 def _release_change(task: Task, delay_ms: int) -> Change:
-    # Keep the task's error (None), unless it is only the message that an earlier ``IncompatibleCode`` has left.
+    # Clear the task's error if it only says that an earlier worker's code was incompatible. ``err=None`` keeps any
+    # other error.
     return task.change(
         delay=delay_ms / 1_000, err="" if task.reason_code == "incompatible" else None
     )

@@ -11,7 +11,10 @@ MAX_ERR_BYTES: Final = 16 * 1024
 
 
 def format_error(error: BaseException) -> str:
-    """Format an error for the task's ``err``. Only a RetryError or Reject with a message has no traceback."""
+    """Format an error with its traceback, for the task's ``err``.
+
+    For a RetryError or Reject that has a message, return only that message.
+    """
     head = headline(error)
     if own_message(error):
         return head

@@ -27,7 +27,8 @@ from raftq.worker.outcomes.error_text import format_error, truncate
 RETRY_S: Final = 1  # the default ``backoff``
 _MAX_DOUBLED_S: Final = 3_600
 _MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses longer delays
-# The jitter for an explicit list of delays. It is small, because such a schedule is often promised to customers.
+# The jitter if the user lists each retry delay. It is small, because users often promise such a schedule to their own
+# customers.
 _LISTED_JITTER: Final = 0.1
 
 _log = logging.getLogger("raftq.worker")
@@ -48,14 +49,17 @@ class RetryPolicy:
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     """The exceptions after which a task is retried. Any other one moves it to the dead-letter queue at once."""
     retry_if: Callable[[BaseException], bool] = lambda _error: True
-    """A further condition on those exceptions. It must not raise."""
+    """Gets an exception that matches ``retry_on``, and returns whether to retry the task. It must not raise."""
     failed_header: Callable[[Task], dict[str, Any] | None] = _keep_header
-    """Returns the ``job_header`` to store at a retry or a move; None keeps it."""
+    """Returns the ``job_header`` to store when a task is retried or dead-lettered, or None to keep its header."""
     failed_result: Callable[[Task, BaseException], object] | None = None
-    """Returns the ``result`` of a move after this error, which the task's parent gets; UNSET for none."""
+    """Returns the result that a task's parent workflow gets if the task fails permanently, or UNSET for no result."""
 
     def __post_init__(self) -> None:
-        """Check the types now, because a string, say from the environment, would crash the worker at a failure."""
+        """Check that the limits are numbers.
+
+        A string, such as an environment variable, would otherwise crash the worker later, when a task fails.
+        """
         numbers = (self.attempts, self.max_expired_leases)
         if not all(isinstance(number, int | float) for number in numbers):
             raise TypeError("attempts and max_expired_leases are numbers")
@@ -104,7 +108,8 @@ class RetryPolicy:
     def retry_or_move(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
         if task.reason_code == "step_failed":
-            # ``attempt`` holds the failures of a workflow's steps here. Reset it, because steps have their own limits.
+            # With this reason code, ``task.attempt`` counts the failures of a workflow's steps. Steps have their own
+            # limits, so count the failures of the workflow itself from 0.
             task = msgspec.structs.replace(task, attempt=0)
         err = format_error(error)
         attempt = next_attempt(task)
@@ -131,7 +136,10 @@ class RetryPolicy:
         )
 
     def is_suspect(self, task: Task) -> bool:
-        """Return whether a task may run, but only alone, because it may crash its workers."""
+        """Return whether a task must run alone, because its expired leases suggest that it crashes workers.
+
+        Return False if the task is to be dead-lettered instead.
+        """
         return task.expired_leases >= SUSPECT_EXPIRED_LEASES and self.before_work(task) is None
 
     def before_work(self, task: Task) -> Completion | None:
@@ -183,7 +191,10 @@ class RetryPolicy:
 
 
 def backoff_of(option: Duration | Sequence[Duration]) -> Backoff:
-    """Convert the option ``backoff``: the first delay, or a list of all. Raise ValueError if it is invalid."""
+    """Convert the option ``backoff``: the first retry's delay, or a list with the delay of each retry.
+
+    Raise ValueError if it is invalid.
+    """
     if isinstance(option, str) or not isinstance(option, Sequence):
         first_s = _delay_s(option)
         return Backoff(first_s, max(first_s, _MAX_DOUBLED_S))
