@@ -34,13 +34,15 @@ def lease_batch(
     The batch is cut off once its size reaches ``max_bytes``.
     """
     state.save_queue(queue)
-    # Claim a started workflow alone, because it already has a concurrency slot of its own.
+    # A workflow that has started and woken up again already has a concurrency slot, so claim it alone, not in a batch.
     if queue.woken():
         is_round_robin = queue.is_round_robin(state.now_ms)
         twin = queue.use_groups().next_group(may_start=False, is_round_robin=is_round_robin)
         return [lifecycle.lease(state, queue, claimant, lease_ms, batch=twin).row()]
     members = take_members(state, queue, max_bytes)
-    state.seq += 1  # the batch's number, which stays unique after an import or a move
+    # Take the batch's id from ``state.seq``, because that counter stays unique after an import or a move between
+    # shards.
+    state.seq += 1
     # Most members share one ``SharedFields`` object, so copy each distinct object only once. That is much faster than
     # ``State.set_fields`` (``scripts/bench batches``).
     copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # old fields -> (copy, added bytes)
@@ -82,7 +84,10 @@ def take_members(state: State, queue: Queue, max_bytes: int) -> list[Task]:
 
 
 def _due_group(state: State, queue: Queue) -> Group[Task]:
-    """Return the group whose turn it is among those with a due batch, sorted as far as this entry allows."""
+    """Return the next group whose batch is full or has waited long enough.
+
+    The group's ready tasks are sorted first, as far as this log entry's budget for sorting (``sorts_left``) allows.
+    """
     groups = queue.use_groups()
     while True:
         group = groups.next_due_group(

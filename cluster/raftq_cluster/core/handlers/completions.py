@@ -51,7 +51,7 @@ def is_completion(change: op.Change) -> bool:
 def run(
     state: State, operation: op.Modify, handler: Callable[[State, op.Modify], Outcome]
 ) -> Outcome:
-    """Resolve the completions of a modification, and pass it to ``handler``, which applies or previews it."""
+    """Turn job completions into plain changes or deletes, then apply or preview them with ``handler``."""
     requested = op.Modify(*operation)
     plain = resolved(state, requested)
     positions = {change[CHANGE_ID]: at for at, change in enumerate(requested.changes)}
@@ -65,7 +65,7 @@ def run(
     for row in outcome.changed:
         if row.at <= state.now_ms and is_completion(requested.changes[positions[row.id]]):
             task = state.tasks.get(row.id)
-            # The task has not ended if it was dead-lettered, or if this is a dry run.
+            # Free the key only if the task has really ended. It has not if it was dead-lettered, or in a dry run.
             if task is not None and task.has_ended():
                 endings.free_key(state, task)
     if not deleted:
@@ -85,7 +85,7 @@ def _as_requested(failed: Failed, positions: dict[str, int]) -> Failed:
 
 
 def resolved(state: State, operation: op.Modify) -> op.Modify:
-    """Return a modification with each completion as a plain change or a further delete."""
+    """Return the modification with each job completion replaced by an ordinary change or delete."""
     changes = []
     deletes = list(operation.deletes)
     for change in starmap(op.Change, operation.changes):
@@ -103,8 +103,9 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         return op.Change(change.id, _NO_VERSION)
     asked = op.ChangeOptions(*change.options)
     if task.is_cancelled():
-        # A worker can have the current version from a renewal without having noticed the cancellation. Its follow-ups,
-        # such as inserts, assume that its outcome is accepted, so force a version conflict if there are any.
+        # The worker may not have noticed the cancellation, because a renewal gave it the current version. Any other
+        # writes in its request, such as inserts, assume that the completion is accepted. So if there are such writes,
+        # force a version conflict.
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
         return op.Change(
@@ -128,7 +129,8 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """Return a completion as a move to the task's done queue, or to its dead-letter queue after an error.
 
-    Apart from ``change``, the permissions for this move cover every other form that the completion can take.
+    A completion can also become a delete or a release. A caller that may make this move, and has the permission
+    ``change``, may do those too.
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:
@@ -151,6 +153,9 @@ def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
 
 
 def _home_of(row: TaskRow) -> str:
-    """Return a task's work queue. An origin in another prefix does not count, because another shard may own it."""
+    """Return the queue in which a task runs, even if the task is now in a dead-letter or done queue.
+
+    The task's ``origin`` is ignored if it has another prefix, because another shard may own that prefix.
+    """
     is_near = row.origin != "" and prefix_of(row.origin) == prefix_of(row.queue)
     return work_queue_of(row.queue, row.origin if is_near else "")

@@ -22,7 +22,7 @@ def _is_last_lease(state: State, task: Task) -> bool:
         max_expired_leases = MAX_EXPIRED_LEASES
     if max_expired_leases is None or not task.work.claimant or not task.version:
         return False  # at version 0, the claimant only shows who inserted the task
-    # Add this lease, because only the next claim counts it in ``expired_leases``.
+    # Add 1 for the current lease, which is not counted in ``expired_leases`` until the next claim.
     return task.work.expired_leases + 1 >= max_expired_leases
 
 
@@ -30,7 +30,7 @@ def dead_letter_expired(state: State) -> None:
     """Move the tasks whose last allowed lease expired in this entry to their dead-letter queues."""
     # Positions 0 and 2 are Event.kind and Event.id.
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
-    # A changed ``max_expired_leases`` may not have reached every queue yet.
+    # Refresh the queues' cached settings first, because a changed ``max_expired_leases`` may not have reached them yet.
     if state.pending_patterns:
         for task in expired:
             state.update_settings(task.queue)

@@ -21,7 +21,8 @@ from raftq_cluster.core.tables.rate_tokens import group_key
 
 MAX_GROUPS: Final = 64  # the maximum number of groups that are examined in one queue
 
-_Work: TypeAlias = tuple[int, int]  # a number of tasks, and since when the first of them waits
+# A number of claimable tasks, and the time in ms since which the oldest of them has waited for a worker.
+_Work: TypeAlias = tuple[int, int]
 
 
 def demand_of(state: State, queue: Queue, now_ms: int, claimable: int) -> int:
@@ -78,7 +79,10 @@ def _batch_wait_ms(queue: Queue) -> int:
 def _work_of_groups(
     state: State, queue: Queue, groups: GroupedReady[Task], now_ms: int, headroom: int
 ) -> _Work:
-    """Like ``_new_work``, but without the limits of the whole queue."""
+    """Return how many tasks the groups' limits allow to start, and since when they have waited.
+
+    The caller applies the limits of the whole queue.
+    """
     sample, group_count = groups.next_open_groups(MAX_GROUPS)
     count = 0
     since = now_ms
@@ -93,7 +97,7 @@ def _work_of_groups(
     if queue.effective.rate_per_group or queue.plans or queue.batch_per_group:
         most = min(eligible * queue.batch_size, len(groups) - queue.woken())
         return max(1, min(count * group_count // len(sample), most)), since
-    if queue.eligible_count() == len(groups):  # no task is held back
+    if queue.eligible_count() == len(groups):  # no group's limit blocks a ready task
         since = (queue.oldest_ready_at() or 0) + wait_ms
     return eligible, since
 

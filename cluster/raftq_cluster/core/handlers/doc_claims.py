@@ -48,7 +48,7 @@ def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
             failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, id_=""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
-    # Locks of empty sets count toward the quota of the access token.
+    # Locks on sets without docs count toward the access token's quota. Operators have no quota, so they get "".
     token = "" if header.is_operator else header.token
     refused = state.docs.claim_refusal(existing, token) or ceilings.refusal(state, operation)
     if refused is not None:
@@ -80,7 +80,7 @@ def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
 def _task_failures(
     state: State, id_: str, version: int, queue: str, is_hidden: bool
 ) -> list[Failed]:
-    """Return why the task whose lease the claim shares does not qualify, or an empty list."""
+    """Check the task whose lease the doc claim is to share: it must be held, at ``version``. Return any failures."""
     task = state.tasks.get(id_)
     if task is None or is_hidden or (queue and task.queue.name != queue):
         return [FailedPart(outcomes.TASK, 0, id_, outcomes.MISSING)]
@@ -90,7 +90,7 @@ def _task_failures(
 
 
 def _clamp_lease_ms(state: State, names: Sequence[tuple[str, str]], lease_ms: int) -> int:
-    """Return the lease to grant, within the bounds that the settings of all the sets' namespaces give."""
+    """Return ``lease_ms``, clamped to the ``min_lease_ms`` and ``max_lease_ms`` of every namespace in ``names``."""
     namespaces = dict.fromkeys([namespace for namespace, _ in names])
     settings = [state.settings.resolve(namespace) for namespace in namespaces]
     floors = [row.min_lease_ms for row in settings if row.min_lease_ms is not None]

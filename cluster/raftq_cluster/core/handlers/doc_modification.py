@@ -32,7 +32,8 @@ from raftq_cluster.core.tables.docs import Doc, DocSet, DocStore, Lock, doc_row
 
 SetName: TypeAlias = tuple[str, str]  # namespace and key
 
-_RELEASED: Final = 0  # the lease end of a set that no part asks to hold
+# The lease end time that means "not held". A set gets it unless the modification asks for a lease.
+_RELEASED: Final = 0
 
 
 class Plan(NamedTuple):
@@ -89,7 +90,7 @@ def failures(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) ->
 
 
 class _PartChecker:
-    """Checks parts, and collects the failures in ``failed``."""
+    """Checks a modification's doc inserts, changes, deletes, depends and leases. Collects failures in ``failed``."""
 
     def __init__(self, store: DocStore, claimant: str, now_ms: int) -> None:
         self.failed: list[FailedDoc] = []
@@ -185,7 +186,8 @@ class _SetWrites:
         self._store = store
         self._claimant = claimant
         self._now_ms = now_ms
-        self._until_ms: dict[SetName, int] = {}  # the end of the longest lease that a part asks for
+        # For each written set, the end of the longest lease that the operation requests on it.
+        self._until_ms: dict[SetName, int] = {}
         self._docs_added: dict[SetName, int] = {}
 
     def add(self, name: SetName, arrival: int, ms: int, docs_added: int = 0) -> None:
@@ -217,14 +219,14 @@ class _SetWrites:
 
 
 def change_hash(planned: Plan) -> list[int]:
-    """Return 64-bit numbers that summarize a plan's writes, for the applied hash."""
+    """Return 64-bit numbers that summarize a plan's writes, for the hash with which replicas detect divergence."""
     set_hashes = [hash_of_set_change(*name, lock.version) for name, lock in planned.locks.items()]
     written = planned.inserted + planned.changed
     return set_hashes + [crc32(doc.value, crc32(doc.id.encode())) for _, doc in written]
 
 
 def hash_of_set_change(namespace: str, key: str, version: int) -> int:
-    """Return a 64-bit number that identifies a set and its new version, for the applied hash."""
+    """Return a 64-bit digest of a doc set's name and new version, with which replicas detect divergence."""
     return crc32(key.encode(), crc32(namespace.encode())) << 32 | version & 0xFFFF_FFFF
 
 
@@ -250,7 +252,7 @@ def _existing_doc(store: DocStore, namespace: str, id_: str) -> Doc:
 
 
 def _lease_end_ms(arrival: int, ms: int, now_ms: int) -> int:
-    """Return the end of the lease that an arrival mode asks for. The other modes, even ``KEEP``, release the set."""
+    """Return when the lease that a write requests ends. Any mode but ``LEASE`` or ``HOLD_UNTIL`` releases the set."""
     if arrival == op.LEASE:
         return now_ms + ms
     return ms if arrival == dialect.HOLD_UNTIL else _RELEASED

@@ -22,16 +22,17 @@ def moving(name: str) -> Refused:
 
 
 def admit(state: State, operation: Any) -> Any:
-    """Return the operation to run, or a refusal.
+    """Return the operation to run, or a refusal if it names a prefix that this shard does not serve.
 
-    The parts of a claim or a renewal are independent, so only those of closed prefixes are removed. Otherwise a move
-    would stop a worker's other queues too.
+    A claim or a renewal only loses the queues or tasks of such prefixes, and is refused if none remain. Otherwise
+    moving one prefix to another shard would stop a worker's other queues too.
     """
     kind = operation[KIND]
     if kind == op.RENEW:
         return _admit_renewal(state, operation)
     if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation)):
-        # Refuse the retry, because only the owning shard knows whether the client still holds what it claimed.
+        # This request refers to an earlier claim in a prefix that is no longer served here. Refuse it, because only the
+        # owning shard knows whether the client still holds what it claimed.
         return moving(name)
     if kind == op.CLAIM:
         claim = op.Claim(*operation)
@@ -43,7 +44,7 @@ def admit(state: State, operation: Any) -> Any:
 
 
 def refusal(state: State, operation: Any) -> Refused | None:
-    """Return a refusal if an atomic operation names a queue, namespace, task or pattern of a closed prefix."""
+    """Return a refusal if an operation names a queue, namespace, task or pattern that this shard does not serve."""
     for part in parts_of(operation):
         if state.prefixes.is_closed(part.name):
             return moving(part.name)
@@ -55,7 +56,8 @@ def refusal(state: State, operation: Any) -> Refused | None:
     if pattern := pattern_of(operation):
         if state.prefixes.is_closed(pattern):
             return moving(pattern)
-        # Also refuse a wider pattern that matches a moving prefix, because its settings are copied with the prefix.
+        # Also refuse a wildcard pattern that can match a moving prefix, because the pattern's settings are being copied
+        # to the other shard.
         for prefix in state.prefixes.moving:
             if can_match(pattern, prefix):
                 return moving(prefix)
@@ -63,13 +65,16 @@ def refusal(state: State, operation: Any) -> Refused | None:
 
 
 def _closed_queue_of(state: State, id_: str) -> str:
-    """Return the queue of a task if its prefix is closed, and otherwise ""."""
+    """Return the name of a task's queue if this shard does not serve the queue's prefix, and otherwise ""."""
     task = state.tasks.get(id_)
     return task.queue.name if task is not None and state.prefixes.is_closed(task.queue.name) else ""
 
 
 def _claimed(state: State, operation: Any) -> str:
-    """Return a closed queue or namespace in the stored claim outcome for this idempotency key, or ""."""
+    """Look up the earlier claim that has this operation's idempotency key.
+
+    Return a queue or namespace of that claim which this shard no longer serves, or "" if there is none.
+    """
     record = state.keys.get(record_key_of(operation))
     outcome = None if record is None else record.outcome()
     names = names_in(outcome) if isinstance(outcome, (Claimed, DocsClaimed)) else []
@@ -85,7 +90,7 @@ def _admit_renewal(state: State, operation: Any) -> Any:
 
 
 def misses_tasks(outcome: Outcome) -> bool:
-    """Return whether an outcome says that a task does not exist. If prefixes move, it may be in another shard."""
+    """Return whether an outcome reports a missing task. Such a task may have moved to another shard."""
     if isinstance(outcome, Renewed):
         return any(lost.reason == MISSING for lost in outcome.lost)
     return isinstance(outcome, Refused) and (

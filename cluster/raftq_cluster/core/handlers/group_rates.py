@@ -42,8 +42,8 @@ def consume(state: State, queue: Queue, group: str) -> None:
     if rate is None:
         return
     key = group_key(queue.name, group)
-    # Cap ``empty_at_us`` at the log time, as an import does. It could exceed that time if the group's rate has just
-    # changed: until the group is reevaluated, a claim can take its task although it has no token.
+    # Right after a change of its rate, a group without a token may not be throttled yet, so a claim can still take its
+    # task. That would put ``empty_at_us`` into the future, so cap it at the current log time.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )

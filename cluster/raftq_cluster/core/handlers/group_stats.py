@@ -13,7 +13,7 @@ MAX_SCANNED: Final = 2_000  # groups that are compared per batch (1 to 2 ms of w
 
 
 def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
-    """Return the groups with the most ready or retrying tasks. Each row shows its group as of the last batch."""
+    """Return the groups with the most ready or retrying tasks. Their statistics are read after the scan."""
     if query.group is not None:
         return [_stats(state, query.queue, query.group)]
     queue = state.queues.get(query.queue)
@@ -33,7 +33,8 @@ def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None
         top += map(rank, batch)
         top = nsmallest(query.limit, top)
         yield
-    # Groups that only have a plan come last, because thousands of them must not hide one that runs or is paused.
+    # Groups that have custom limits (a plan) but no tasks come last. There can be thousands, and they must not push
+    # active or paused groups off the list.
     planned = nsmallest(query.limit, state.settings.plans.of_queue(query.queue))
     listed = list(dict.fromkeys([name for *_, name in top] + planned))
     return [_stats(state, query.queue, name) for name in listed[: query.limit]]

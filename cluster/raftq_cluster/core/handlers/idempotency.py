@@ -48,7 +48,8 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
         return refused
 
     outcome = handler(state, operation)
-    # These outcomes changed nothing. They are not stored, so that a retry can find a task, or capacity in the store.
+    # Do not store an empty claim or a temporary refusal. Nothing has changed, and a retry should run again, because it
+    # may then find a task or free space.
     is_transient = outcome is leases.NOTHING or (
         type(outcome) is Refused and outcome.code in (STORE_FULL, "unavailable")
     )
@@ -95,7 +96,7 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
 def _sent_error(change: op.Change) -> str | None:
     """Return the error text that a change sets, or None.
 
-    A cancellation gives None, because ``live_workflows`` may ignore its error text.
+    A cancellation gives None, because the error text is ignored if the cancelled task is a started workflow.
     """
     return None if op.ChangeOptions(*change[CHANGE_OPTIONS]).cancel else op.Change(*change).err
 
@@ -103,9 +104,10 @@ def _sent_error(change: op.Change) -> str | None:
 def _with_errors(
     state: State, rows: Sequence[TaskRow], sent: Sequence[str | None]
 ) -> tuple[TaskRow, ...]:
-    """Put the error texts back into the stored rows that had one.
+    """Restore the error texts of rows from a stored outcome, which records only whether a row had an error.
 
-    ``sent`` has the error texts of the request, by position.
+    A text comes from ``sent``, the request's error texts by position. If the request set none, the text comes from the
+    task, provided that the task has not changed since.
     """
     completed = list(rows)
     for position, row in enumerate(rows):

@@ -59,9 +59,12 @@ Recipient: TypeAlias = Task | op.Insert
 
 # The size limit of an inbox. This constant and the next equal those in ``raftq.wire.journal.entries``.
 MAX_UNREAD_BYTES: Final = 2**20
-_RECORD_BYTES: Final = 400  # added to the size of each record, which limits their number
-_ALL_EXCEPT: Final = ("*",)  # if ``only_signals`` begins with this, it lists the refused names
-_RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
+# Each inbox message counts as this many extra bytes, so the size limit also bounds the number of messages.
+_RECORD_BYTES: Final = 400
+# A workflow's ``only_signals`` normally lists the signal names that it accepts. If the list begins with this marker, it
+# lists the refused names instead.
+_ALL_EXCEPT: Final = ("*",)
+_RELEASES: Final = (op.AT, op.DELAY)  # the arrival modes that end a task's lease
 _NO_RELEASE: Final = Refused(
     "invalid", "suspend needs an arrival time or a delay, and cannot go with a move or with after"
 )
@@ -88,7 +91,8 @@ def sender_of(operation: op.Modify) -> str:
 def _code_of(operation: op.Modify) -> str:
     """Return the ``reason_code`` of a modification's signals, which says whether the sender is an access token.
 
-    This matters because signal ids are scoped by token, but not by claimant.
+    Workflows need this to detect repeated signals: each access token has its own signal ids, whereas all senders
+    without a token share theirs.
     """
     return FROM_TOKEN if op.header_of(operation).token else ""
 
@@ -96,7 +100,7 @@ def _code_of(operation: op.Modify) -> str:
 def recipients(
     state: State, operation: op.Modify, grants: Grants | None
 ) -> list[Recipient] | Refused:
-    """Return the workflow that each post goes to, or a refusal. ``grants`` is None if the caller may do everything."""
+    """Return the workflow that each signal goes to, or a refusal. ``grants`` is None for an unrestricted caller."""
     found: list[Recipient] = []
     started = started_by(state, operation)
     for post in starmap(op.Post, op.more_of(operation).posts):
@@ -123,7 +127,10 @@ def recipients(
 
 
 def started_by(state: State, operation: op.Modify) -> dict[tuple[str, str], op.Insert]:
-    """Return the workflows that a modification with posts inserts under a free key, by function and key."""
+    """Return the workflows that a modification inserts under an unused key, indexed by ``(queue, key)``.
+
+    They can receive the same modification's signals. If it sends no signals, the result is empty.
+    """
     started = {}
     for insert in starmap(op.Insert, operation.inserts if op.more_of(operation).posts else ()):
         queue, key = insert.queue, key_of(insert.optional)
@@ -134,7 +141,7 @@ def started_by(state: State, operation: op.Modify) -> dict[tuple[str, str], op.I
 
 
 def recipient(state: State, post: op.Post) -> Task | None:
-    """Return the workflow that a post names, if there is one."""
+    """Return the workflow that a signal is addressed to, by id or by key, or None if there is no such workflow."""
     uses = state.task_keys.uses(post.queue, post.key)
     task = state.tasks.get(post.id) if post.id else next(iter(uses), None)
     if task is None or task.shared.kind != WORKFLOW:
@@ -169,7 +176,8 @@ def backlog_refusal(
 ) -> Refused | None:
     """Refuse a modification's signals if one of their recipients, ``tasks``, has too many unread messages."""
     sizes: dict[str, int] = {}
-    changed = {change[CHANGE_ID] for change in operation.changes}  # a dead letter may be requeued
+    # Check changed tasks even if they accept no signals now, because the change may requeue a dead letter.
+    changed = {change[CHANGE_ID] for change in operation.changes}
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         if not (receipt(task).accepted or task.id in changed):
             continue
@@ -189,7 +197,10 @@ def backlog_refusal(
 
 
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> tuple[Posted, ...]:
-    """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
+    """Deliver a modification's signals to their recipients, ``tasks``, and return a receipt for each signal.
+
+    Call this last, because the rest of the modification may end or suspend the recipients.
+    """
     sender = sender_of(operation)
     code = _code_of(operation)
     receipts = []
@@ -212,7 +223,7 @@ def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> t
 
 
 def receipts_refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Refuse posts whose receipts would not fit among the idempotency keys."""
+    """Refuse signals whose delivery receipts must be stored in the idempotency table, if that table is full."""
     keys = [_receipt_key(op.Post(*post), operation) for post in op.more_of(operation).posts]
     return state.keys.refusal(operation, op.header_of(operation)) if any(keys) else None
 
@@ -286,10 +297,10 @@ def _may_restart(state: State, operation: op.Modify, id_: str, seen: int) -> boo
 
 
 def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.ChangeOptions) -> TaskRow:
-    """Return the result of a change, ``new``, with its suspension set or cleared.
+    """Set or clear the flag ``suspended`` in ``new``, the row that a change produces, and return the row.
 
-    A change that leaves a task in its place, such as a new priority, keeps the suspension. Otherwise the task would
-    sleep through its inbox messages.
+    A change that keeps the task's queue and arrival time, such as a new priority, keeps the flag. Without the flag,
+    inbox messages would no longer wake the task.
     """
     was_suspended = is_suspended(old.optional)
     is_delayed = (
@@ -298,7 +309,8 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
     suspended = is_delayed and (options.suspend or (was_suspended and new.at == old.at))
     if suspended and options.suspend:
         inbox = state.logs_of(old.id).inbox
-        # Compare with ``!=``, because ``seen`` can exceed the inbox's end if the store was restored from a backup.
+        # If the worker has not seen the whole inbox, make the task ready instead. Compare with ``!=``, because ``seen``
+        # can exceed the inbox's end after a restore from a backup.
         if inbox.end != (inbox.start if options.seen is None else options.seen):
             suspended = False
             new = new._replace(at=state.now_ms)

@@ -84,12 +84,12 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
-        # A deleted task with a stream is kept as finished, so its dependents can read its result.
+        # A task with an output stream is kept after a delete, so tasks that depend on it can still read its result.
         is_read = facts.has_logs(id_) and facts.has_dependents(id_)
         if row is not None and is_by_holder and (is_read or owes_outcome(row.optional)):
             yield id_, CHANGE, row.queue
-    # Rewriting a dead letter needs ``change`` on its work queue, because a requeue or a cancellation passes its journal
-    # and value to that queue's workers.
+    # Changing a dead letter's value or journal needs ``change`` on the task's work queue. After a requeue or a
+    # cancellation, the workers of that queue would act on the changed data.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
     for id_ in dict.fromkeys(rewritten):
         row = facts.row(id_)
@@ -128,8 +128,8 @@ def _of_move(
     else:
         if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
-        # Assume that any task which enters an app has a job header. The state machine cannot inspect the header, which
-        # may be on disk.
+        # A task that enters an app with its old value may carry a job header, which the app's workers trust. The header
+        # may be on disk, where it cannot be inspected, so always require the permissions for one.
         if has_logs or is_child or (keeps_value and _enters_app(row, destination, facts)):
             yield from [(permission, destination) for permission in _TRUSTED]
         if gets_logs or (has_logs and row.kind == WORKFLOW):
@@ -152,10 +152,10 @@ def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
 
 
 def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str) -> bool:
-    """Return whether a move with an error may make the task a dead letter of its source.
+    """Return whether a move that sets an error may set ``origin``, which makes the task a dead letter.
 
-    Otherwise it becomes an ordinary task with that error. It is not refused, because EntroQ's clients send a task's
-    last error with every change.
+    If not, the task arrives as an ordinary task with that error. The move is not refused, because EntroQ's clients send
+    a task's last error with every change.
     """
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     if stays or not _enters_app(row, destination, facts_of(state)):

@@ -25,8 +25,8 @@ MAX_COST: Final = 1_000
 
 def renumber(state: State, task: Task) -> None:
     """Give a blocked task the next insertion number. The timers and the lists of dependents stay sorted by number."""
-    state.touched.append(task.seq)  # for the applied hash
-    state.save(task)  # for snapshots in progress
+    state.touched.append(task.seq)  # for the hash with which replicas detect divergence
+    state.save(task)  # snapshots in progress need the task as it was
     state.timers.remove(task)
     state.seq = task.seq = state.seq + 1
     state.timers.add(task)
@@ -38,18 +38,20 @@ def renumber(state: State, task: Task) -> None:
 def with_dependents(state: State, tasks: Sequence[Task]) -> list[Task]:
     """Return some tasks and their direct and indirect dependents, in the order in which to renumber them.
 
-    If they cost more than ``MAX_COST``, the search stops early and returns only some of them. That cannot happen in a
-    transaction that has passed ``is_too_costly``.
+    If the number of tasks and links found exceeds ``MAX_COST``, the search stops early, and the result is incomplete.
+    That cannot happen in a transaction that has passed ``is_too_costly``.
     """
     by_id = {task.id: task for task in tasks}
     to_visit = list(tasks)
-    cost = len(tasks)  # only to end the search; ``cost_of`` also counts the links of ``tasks``
+    # This estimate only bounds the search. Unlike ``cost_of``, it omits the links of ``tasks`` themselves.
+    cost = len(tasks)
     while to_visit:
         awaited = to_visit.pop()
         for dependent in state.links.dependents.get(awaited.id, {}).values():
             if cost > MAX_COST:
                 return list(by_id.values())
-            # A dependent with a lower number waits for an earlier task that had the same id.
+            # Skip a dependent whose insertion number is lower than that of ``awaited``: it waits for an earlier task
+            # that had the same id.
             if dependent.seq > awaited.seq and dependent.id not in by_id:
                 by_id[dependent.id] = dependent
                 to_visit.append(dependent)
@@ -63,7 +65,7 @@ def is_too_costly(
     changes: Sequence[op.Change],
     links: Sequence[tuple[int, tuple[str, ...]]],
 ) -> bool:
-    """Return whether a transaction renumbers too much.
+    """Return whether a transaction's new dependencies would require new insertion numbers for too many tasks.
 
     An item of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
     Each changed task counts together with the dependents that it has now. But the transaction itself can add
@@ -80,7 +82,7 @@ def is_too_costly(
     for position, ids in links:
         is_change = position >= insert_count
         task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
-        if task is not None:  # found by ``Change.id``; inserts and missing tasks are not renumbered
+        if task is not None:  # inserted and missing tasks are not renumbered
             renumbered = with_dependents(state, [task])
             cost += cost_of(renumbered)
             gets_dependents = not awaited_by_earlier_items.isdisjoint(

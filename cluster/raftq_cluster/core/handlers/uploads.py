@@ -21,7 +21,10 @@ _LOST: Final = Refused("unavailable", "parts of a large request were lost on the
 
 
 def split(operation: Any, id_: str, part_bytes: int) -> tuple[Iterator[op.UploadPart], op.Uploaded]:
-    """Split an operation into lazily built parts, and the ``Uploaded`` that must follow them in the log."""
+    """Split a large operation into log records: ``UploadPart`` items with its bytes, and a final ``Uploaded``.
+
+    The parts are built lazily, and must precede the ``Uploaded`` in the log.
+    """
     strings: list[bytes] = []
 
     def take_out(string: bytes) -> bytes:
@@ -72,7 +75,7 @@ class _Reader:
         self._views = deque([memoryview(string) for string in strings])
 
     def read(self, size_bytes: int) -> bytes:
-        """Return the next bytes; fewer at the end."""
+        """Return the next ``size_bytes`` bytes, or fewer if the data ends first."""
         pieces = []
         while size_bytes and self._views:
             view = self._views.popleft()

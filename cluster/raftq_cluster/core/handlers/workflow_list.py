@@ -1,6 +1,6 @@
-"""Answer the queries for the list of workflows from ``tables/workflow_index``.
+"""Answer the queries that list workflows, using ``tables/workflow_index``.
 
-``reads`` describes handlers of queries.
+``handlers/reads`` explains how query handlers are called.
 """
 
 from bisect import bisect_left
@@ -21,7 +21,8 @@ from raftq_cluster.core.tables.workflow_index import (
     position_of,
 )
 
-MAX_SCANNED: Final = 2_000  # workflows per batch (2 ms of work)
+# A query scans this many workflows before it yields to other work (about 2 ms).
+MAX_SCANNED: Final = 2_000
 # Finding a position in the index costs as much as scanning this many workflows.
 _SEEK_COST: Final = 20
 
@@ -29,11 +30,12 @@ _AWAITING: Final = (AWAITS_SIGNAL, AWAITS_DROPPED)
 _LIVE: Final = ("work", *_AWAITING)
 _SECTIONS: Final[dict[str, tuple[str, ...]]] = {
     "": (*_LIVE, "dead_letter", "done"),
-    "failed": ("dead_letter", "done"),  # a failed child goes to the done queue
+    "failed": ("dead_letter", "done"),  # a failed child workflow is in the done queue
     "finished": ("done",),
     "cancelled": ("done",),
 }
-# Maps job states to their names in ``Task.is_in_state``, which is ten times as fast as ``state_of``.
+# Maps job states to the names that ``Task.is_in_state`` uses. Filters call that method, because it is ten times as fast
+# as ``state_of``.
 _TASK_STATES: Final = {"waiting": "ready", "running": "claimed"}
 
 
@@ -45,9 +47,10 @@ def functions(state: State, _query: queries.WorkflowFunctions, _: int) -> list[s
 def workflows(
     state: State, query: queries.Workflows, _: int
 ) -> Generator[None, None, list[tuple[TaskRow, StatusRow]]]:
-    """List workflows, function by function.
+    """List the workflows that match a query, the newest first.
 
-    Each batch reads all sections of the index together, so it cannot miss a workflow that moves between them.
+    The index has several sections for each function, such as running and failed. Each batch reads the relevant sections
+    together, so the scan cannot miss a workflow that moves to another section between two batches.
     """
     sections = _sections_of(query)
     rows: list[tuple[TaskRow, StatusRow]] = []
@@ -94,7 +97,7 @@ def _sections_of(query: queries.Workflows) -> tuple[str, ...]:
 
 
 def listed_bytes(query: queries.Workflows, row: TaskRow, status: StatusRow) -> int:
-    """Return what a workflow counts toward ``max_bytes``."""
+    """Return how many bytes a listed workflow counts toward the response's size limit, ``query.max_bytes``."""
     return row.without_large_values(query.max_value_bytes).value_bytes + len(status.status)
 
 

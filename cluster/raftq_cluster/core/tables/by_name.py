@@ -43,7 +43,8 @@ class ByName(dict[str, T]):
         """Iterate in order over the names that match ``prefixes`` or ``names``; over all if both are empty."""
         if not prefixes and not names:
             return self.since("")
-        shortest: list[str] = []  # the prefixes that no shorter prefix covers
+        # Drop each prefix that begins with another of the prefixes, so that no name is listed twice.
+        shortest: list[str] = []
         for prefix in sorted(prefixes):
             if not shortest or not prefix.startswith(shortest[-1]):
                 shortest.append(prefix)

@@ -23,9 +23,11 @@ class Saveable(Protocol[Saved_co]):
 
 
 class CopyOnWrite:
-    """The old versions of items that changed after the snapshot ``epoch`` started and before it read them.
+    """Holds old versions of items for one snapshot in progress, whose number is ``epoch``.
 
-    ``older`` is the store of the next older snapshot that is still in progress.
+    An item is saved here if it changes before the snapshot has read it.
+
+    ``older`` is the ``CopyOnWrite`` of the next older snapshot that is still in progress.
     """
 
     __slots__ = ("_saved", "epoch", "older")
@@ -33,18 +35,20 @@ class CopyOnWrite:
     def __init__(self, epoch: int, older: "CopyOnWrite | None") -> None:
         self.epoch = epoch
         self.older = older
-        self._saved: dict[Any, Any] = {}  # never iterated, so its order does not matter
+        # Maps each item to its saved copy. The dict is never iterated, so its order need not be deterministic.
+        self._saved: dict[Any, Any] = {}
 
     def save(self, item: Any) -> None:
         """Save a copy of an item's current version."""
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
-        """Return an item's data as of the snapshot's start. The item must have existed then. Call it once per item."""
+        """Return an item's data as of the snapshot's start. Call this once per item, for items that existed then."""
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
-        # Raising the item's epoch ends the copying for older snapshots too, so they get their copies first.
+        # Once the item's epoch is raised, changes no longer save the item for older snapshots either. So give those
+        # snapshots their copies now.
         if self.older is not None:
             save_before_change(self.older, item)
         item.epoch = self.epoch

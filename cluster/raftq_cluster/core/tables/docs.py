@@ -20,16 +20,17 @@ from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_cha
 from raftq_cluster.core.tables.functions import Function, declared_queue, function_of
 from raftq_cluster.core.tables.gc_index import GcIndex
 
-# How long the lock of an empty set is kept after it was last written or held, so that a client can still refer to its
-# version. Like idempotency keys, it must outlast retries and a failover.
+# How long a doc set without docs is kept after it was last written or held, so that a client can still refer to the
+# set's version. The time must be long enough for retries and a failover.
 EMPTY_WINDOW_MS: Final = 300_000
 # Above this many empty sets, the oldest unheld ones are deleted early.
 MAX_EMPTY_SETS_KEPT: Final = 100_000
-# Above this many empty sets, claims of new sets are refused. One access token may use half of them.
+# Above this many empty sets, claims of new sets are refused. One access token may use half of this limit.
 MAX_EMPTY_SETS: Final = 1_000_000
-# Empty sets that one entry deletes at most (a few milliseconds of work).
+# The most empty doc sets that one log entry deletes (a few milliseconds of work).
 MAX_DELETED_SETS: Final = 2_000
-# Extra stale items that ``DocStore.deletion_heap`` may have before it is rebuilt.
+# ``DocStore.deletion_heap`` is rebuilt without its stale items once it has more than two items per empty set, plus this
+# many.
 MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
@@ -41,19 +42,20 @@ _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrg
 def charged_name(namespace: str, key: str) -> str:
     """Return the name whose prefix is charged for the storage of a doc set.
 
-    That is the namespace, except for history deletions, whose key begins with the prefix to charge.
+    Normally that is the namespace. But requests to delete job history share one namespace, so for them it is the key,
+    which begins with the prefix to charge.
     """
     return key if namespace == DELETIONS_NAMESPACE else namespace
 
 
 class Doc(NamedTuple):
-    """The fields that a doc does not share with its set."""
+    """One doc. Its version, claimant and lease are not here, because all docs with its key share them (``Lock``)."""
 
     id: str
     key: str
     secondary_key: str
     value: bytes
-    encoding: int  # of the value: ``JSON`` or ``BYTES``
+    encoding: int  # the value's encoding: ``JSON`` or ``BYTES``
     created: int
     modified: int
 
@@ -80,16 +82,17 @@ class Lock(NamedTuple):
 
 
 class DocSet:
-    """One set: its lock, and its docs by id.
+    """A doc set: all docs of a namespace that have the same key, and the lock that they share.
 
-    ``token`` names the access token that last claimed the set, or is "" if that has no quota. While the set is empty,
-    it counts against this token's quota of empty sets.
+    ``token`` names the access token that last claimed the set, or is "" if that token has no quota. While the set is
+    empty, it counts against this token's quota of empty sets.
     """
 
     __slots__ = ("docs", "epoch", "key", "lock", "namespace", "token")
 
     def __init__(self, namespace: "Namespace", key: str, lock: Lock) -> None:
-        self.epoch = 0  # see ``copy_on_write``
+        # Snapshots with a higher number than this need a copy of the set before it changes; see ``copy_on_write``.
+        self.epoch = 0
         self.namespace = namespace
         self.key = key
         self.lock = lock
@@ -144,7 +147,8 @@ class Namespace:
         # The time from which the docs can be deleted; None if the name has no ``gc=`` parameter.
         self.deletable_from_ms = gc_after_ms(name)
         self.docs: dict[str, Doc] = {}
-        self.sets: ByName[DocSet] = ByName()  # ``ByName[DocSet]()`` takes twice as long
+        # The type is in the annotation, because calling ``ByName[DocSet]()`` takes twice as long as ``ByName()``.
+        self.sets: ByName[DocSet] = ByName()
         self.size_bytes = 0  # this namespace's part of ``DocStore.size_bytes``
 
 
@@ -167,19 +171,23 @@ class DocStore:
     )
 
     def __init__(self) -> None:
-        self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
+        # Saves the old versions of changed sets for the newest snapshot in progress. None if there is no snapshot.
+        self.copies: CopyOnWrite | None = None
         self.namespaces = ByName[Namespace]()
         self._empty = 0  # number of sets without docs
         self._empty_by_token: dict[str, int] = {}
-        # A heap of (deletion time, namespace, key) for empty sets. Items of sets that have changed since are skipped.
+        # A heap of (deletion time, namespace, key) for empty sets. If a set changes, its old item stays in the heap,
+        # and is skipped later.
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
-        self.functions: dict[str, Function] = {}  # by queue; derived from the function records
-        self.redeclared: list[str] = []  # queues for ``State.update_redeclared``
+        # The options of each declared job or workflow function, by queue. They are parsed from the declaring docs.
+        self.functions: dict[str, Function] = {}
+        # The queues whose function declaration has changed, and which ``State.update_redeclared`` has yet to process.
+        self.redeclared: list[str] = []
         self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # ``size_bytes``, broken down by prefix
-        # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
-        # the name of one of them.
+        # The version at which new sets start. It is above the versions of all deleted sets, so that a set which is
+        # deleted and created again never repeats a version.
         self.first_version = 0
 
     def find(self, namespace: str, id_: str) -> Doc | None:
@@ -264,7 +272,7 @@ class DocStore:
         self._index_function(doc_set)
 
     def _index_function(self, doc_set: DocSet) -> None:
-        """Update ``functions`` after a set's docs have changed."""
+        """If a changed doc set is the declaration of a job or workflow function, update ``functions`` from it."""
         if queue := declared_queue(doc_set.namespace.name, doc_set.key):
             self.redeclared.append(queue)
             self.functions.pop(queue, None)
@@ -287,7 +295,7 @@ class DocStore:
         return len(ids) or 1
 
     def charge_to_token(self, doc_set: DocSet, token: str) -> None:
-        """Charge a set to a token's quota whenever the set is empty; "" means no token."""
+        """Set the access token whose quota of empty sets this set counts toward while it has no docs; "" for none."""
         if doc_set.token == token:
             return
         save_before_change(self.copies, doc_set)
@@ -299,7 +307,7 @@ class DocStore:
             self._count_empty(doc_set, 1)
 
     def _count_bytes(self, doc_set: DocSet, change: int) -> None:
-        """Add ``change`` to the size of all docs, and to those of the set's namespace and prefix."""
+        """Add ``change`` bytes to three totals: of the whole store, of the set's namespace, and of its prefix."""
         self.size_bytes += change
         doc_set.namespace.size_bytes += change
         prefix = prefix_of(charged_name(doc_set.namespace.name, doc_set.key))
@@ -355,7 +363,7 @@ class DocStore:
                 self.gc_index.remove(space.name, space.deletable_from_ms)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
-        """Return the large tables. If an import drops this store, later log entries empty them incrementally."""
+        """Return the large dicts, so that the caller can free them in steps when an import discards this store."""
         spaces = self.namespaces.values()
         return [
             *self.gc_index.buckets(),
@@ -405,7 +413,7 @@ class DocStore:
 
 
 def _selected_sets(space: Namespace, query: Docs) -> Iterator[DocSet]:
-    """Yield the set with the query's ``key``, or else the sets in ``[key_start, key_end)``, sorted by key."""
+    """Yield the set with ``query.key``. Without a key, yield the sets in ``[key_start, key_end)``, sorted by key."""
     if query.key is not None:
         if query.key in space.sets:
             yield space.sets[query.key]

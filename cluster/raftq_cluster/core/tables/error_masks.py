@@ -10,7 +10,7 @@ from typing import Final
 
 # Finds words to mask: those with digits (numbers, ids), "@" (mail addresses) or control characters.
 _varies = re.compile(r"[0-9@\x00-\x1f\x7f-\x9f]").search
-# These two match a pair of words such as "exit 137".
+# These two patterns together find a code after its label, such as "exit 137". Such a number is not masked.
 _is_short_number = re.compile(r"\W*[0-9]{1,5}\W*").fullmatch
 _is_word_before_code = re.compile(
     r"(?i)\W*(code|errno|error|exit|http|signal|sqlstate|status)\W*"
@@ -30,7 +30,8 @@ _match_server = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
-MIN_EPHEMERAL_PORT: Final = 32_768  # an address with such a port is a client's, so it is masked
+# Ports from here on are usually client ports, which differ for each connection. So such an address is masked.
+MIN_EPHEMERAL_PORT: Final = 32_768
 
 
 @lru_cache(maxsize=4_096)
@@ -53,7 +54,8 @@ def _mask_word(word: str, before: str, after: str) -> str:
     """
     if _is_code_with_label(word) or (_is_short_number(word) and _is_word_before_code(before)):
         return word
-    # A guess: a number directly before a lowercase word counts something, as in "404 rows" and "500 ms".
+    # A number directly before a lowercase word, as in "404 rows" or "500 ms", is probably a quantity and not a status
+    # code, so it is masked.
     is_quantity = word[-1].isdigit() and after[:1].islower()
     if _is_status(word) and not is_quantity:
         return word

@@ -16,7 +16,8 @@ from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 
-MAX_SCANNED: Final = 5_000  # tasks per batch
+# A query scans this many tasks before it yields to other work.
+MAX_SCANNED: Final = 5_000
 _SEEK_COST: Final = 20  # looking up one error costs as much as scanning this many tasks
 
 
@@ -65,7 +66,8 @@ class FailureTable:
     def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
         """Return the summary of an error, which must have tasks.
 
-        It has the ids of the newest tasks, up to ``examples`` (at least 1).
+        The summary has the ids of the ``examples`` newest tasks (``examples`` must be at least 1), and of up to
+        ``sample_size`` tasks of all ages.
         """
         tasks = self.tasks[key]
         row = _row(key, tasks.size, tasks.first().modified, tasks.last(examples))

@@ -12,7 +12,8 @@ from itertools import compress
 from typing import Final
 from zlib import crc32
 
-SLOTS: Final = 4_096  # a power of two, and part of the format of snapshots
+# The number of hash slots for task ids. It must be a power of two. Changing it changes the snapshot format.
+SLOTS: Final = 4_096
 
 
 class FirstVersions:
@@ -24,12 +25,12 @@ class FirstVersions:
         self._versions = [0] * SLOTS
 
     def of(self, id_: str) -> int:
-        """Return the first version for a task with this id: 0 unless a task with the same slot has ended."""
+        """Return the version at which a new task with this id starts: above all deleted tasks in the id's hash slot."""
         return self._versions[crc32(id_.encode()) & (SLOTS - 1)]
 
     def end(self, id_: str, version: int) -> None:
-        """Remember that a task has ended at a version."""
-        # Repeated from ``of`` to save a call for each deleted task.
+        """Record the last version of a deleted task, so that a later task with its id starts at a higher version."""
+        # The slot calculation is repeated from ``of``, because a helper would cost a call for each deleted task.
         slot = crc32(id_.encode()) & (SLOTS - 1)
         if version >= self._versions[slot]:
             self._versions[slot] = version + 1

@@ -33,7 +33,8 @@ _DAY_MS: Final = 86_400_000
 _DEFAULT_HISTORY_MS: Final = 7 * _DAY_MS
 _MAX_HISTORY_MS: Final = 400 * _DAY_MS
 _MAX_DURATION_MS: Final = 10 * 365 * _DAY_MS
-# Within these limits, no Python version refuses a JSON text for its nesting or the length of a number.
+# A function record above these limits is not parsed. Python versions differ in which large or deeply nested JSON they
+# refuse, and all nodes must get the same result.
 _MAX_BYTES: Final = 2_048
 _MAX_CONTAINERS: Final = 16
 _NO_OPTIONS: Final = InsertOptions()
@@ -45,9 +46,11 @@ class Function(NamedTuple):
     kind: int
     keep_ms: int  # 0 if finished jobs are deleted
     expires_ms: int  # 0 if jobs never expire
-    history_ms: int  # 0 if the history is off; the queue's setting overrides it
+    # How long the job history keeps the function's runs, or 0 for no history. A queue setting overrides this value.
+    history_ms: int
     pool: str = ""  # the function's worker pool, or "" for the default pool; only queries read it
-    source: int = FROM_CODE  # ``FROM_STUB`` if only a stub has declared the function
+    # ``FROM_CODE`` if the function's implementation has declared it, or ``FROM_STUB`` if only a caller's stub has.
+    source: int = FROM_CODE
     timeout_ms: int = 0  # the timeout of one attempt, or 0 for none; only queries read it
 
 
@@ -56,7 +59,8 @@ def with_defaults(
 ) -> tuple[int, OptionalTuple]:
     """Return the kind and the optional fields of a new task, with the defaults of ``function`` applied.
 
-    ``by`` is the insert's ``options_from``.
+    ``by`` says where the insert's own options come from, such as ``FROM_STUB`` or ``FROM_CODE``. The function's
+    ``keep_ms`` and ``expires_ms`` apply only if their source ranks higher.
     """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:
@@ -75,8 +79,8 @@ def with_defaults(
 def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[Any]) -> int:
     """Return how long a task is kept after it has finished, or 0.
 
-    A task without its own ``keep_ms`` uses its function's, because the function may have been declared after the
-    insert.
+    A task without its own ``keep_ms`` uses the ``keep_ms`` of its function. That value is looked up now, because the
+    function may have been declared after the insert.
     """
     if own_ms := keep_ms_of(optional):
         return own_ms

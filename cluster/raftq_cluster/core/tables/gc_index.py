@@ -24,7 +24,8 @@ from typing import Any, Final, TypeVar
 
 from raftq.wire.names import MALFORMED
 
-MAX_SCANNED: Final = 10_000  # the items in a window (2 to 5 ms to examine them)
+# The size of a window: how many names or doc sets one query examines (2 to 5 ms of work).
+MAX_SCANNED: Final = 10_000
 _SHIFT: Final = 20  # a bucket covers 2**20 ms
 _Item = TypeVar("_Item")
 
@@ -70,9 +71,10 @@ class GcIndex:
             del self._numbers[bisect_left(self._numbers, number)]
 
     def due(self, now_ms: int, query_number: int) -> tuple[list[str], int]:
-        """Return the names in one window whose gc time has come, and the number of complete passes before this query.
+        """Return the names whose gc time has come, from one window of ``MAX_SCANNED`` names.
 
-        The caller increases ``query_number`` with each query.
+        ``query_number`` selects the window, and the caller increases it with each query. The second result is how many
+        times the earlier queries have gone through all windows.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]

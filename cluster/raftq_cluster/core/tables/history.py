@@ -24,11 +24,11 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 class HistoryEvent(NamedTuple):
     """The end of an attempt or of a task.
 
-    ``kind`` is one of those in ``core.events``, and ``by`` the client that caused it. ``before`` is the task before
-    the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
-    of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
+    ``kind`` is one of those in ``core.events``, and ``by`` the client that caused it. ``before`` is the task before the
+    event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time of
+    the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
     started. ``result`` and ``log`` are what the modification reported (see ``ChangeOptions``). An event that ends a
-    workflow has the beginning of its ``journal``, because the same entry may delete that.
+    workflow has the beginning of its ``journal``, because the same log entry may delete the journal.
     """
 
     kind: int
@@ -54,8 +54,9 @@ class HistoryEvents:
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
         """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
-        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second
-        condition is for a task whose retention was removed while it ran.
+        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. If ``claimed_at``
+        is not empty, the call is still needed to remove the task from it, because the history may have been turned off
+        while the task ran.
         """
         if kind == CHANGED:
             return
@@ -64,7 +65,7 @@ class HistoryEvents:
         started = self.claimed_at.get(task.id, 0)
         if started and kind != EXPIRED:
             del self.claimed_at[task.id]
-        # A task in a dead-letter queue or among the finished ones got its record when it was moved there.
+        # Skip tasks in a done or dead-letter queue: their history event was recorded when they were moved there.
         if retention_ms and queue.role not in ("done", "dead_letter"):
             fields: tuple[Any, ...] = (
                 kind,
@@ -80,13 +81,13 @@ class HistoryEvents:
             self.events.append(_new(HistoryEvent, fields))
 
     def attach_journal(self, logs: TaskLogs) -> None:
-        """Attach a task's journal to the last event, unless that event ends only an attempt."""
+        """Attach a workflow's journal to the last event, if that event ends the workflow and not just one attempt."""
         event = self.events[-1]
         if logs.journal.end and event.kind not in _ENDS_ATTEMPT_ONLY:
             self.events[-1] = event._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
 
     def attach_reports(self, first: int, by_id: Mapping[str, tuple[bytes, bytes]]) -> None:
-        """Add a result and a log, by task id, to the events from the position ``first`` on."""
+        """Copy each task's ``(result, log)`` from ``by_id`` into the task's events, from index ``first`` on."""
         for position in range(first, len(self.events)):
             event = self.events[position]
             if event.before.id in by_id:

@@ -32,11 +32,13 @@ from raftq_cluster.core.tables.stored_outcomes import (
     unpack_outcome,
 )
 
-WINDOW_MS: Final = 300_000  # retries come within seconds; five minutes outlast a failover by far
-# Enough for 22,000 SQS sends a second, which is more than a node can serve (``scripts/bench http-cpu``).
+# How long an idempotency key is remembered. Five minutes is much longer than any retry or failover takes.
+WINDOW_MS: Final = 300_000
+# The memory limit for stored keys. It holds five minutes of keys at 22,000 SQS sends a second, which is more than a
+# node can serve (``scripts/bench http-cpu``).
 MAX_KEY_BYTES: Final = 2**30
-# Expired records that one entry deletes at most. This is more than an entry adds; a limit is needed because all records
-# can expire at once after an import.
+# The most expired records that one log entry deletes. A limit is needed because all records can expire at once after an
+# import. An entry adds fewer records than this, so deletion keeps up.
 MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
@@ -53,7 +55,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 def record_key(key: str, token: str) -> str:
     """Return the storage key for an access token's idempotency key.
 
-    It stays the same when the token's permissions change.
+    The ``UNLIMITED`` marker is removed from the token's name, so that the key survives a change of permissions.
     """
     return f"{key} {token.removeprefix(UNLIMITED)}" if token else key
 
@@ -67,10 +69,12 @@ def record_key_of(operation: Any) -> str:
 class IdempotencyRecord(NamedTuple):
     """What is stored for a key."""
 
-    fingerprint_and_token: bytes  # the token's name follows the fingerprint, to save an object
-    expires_at: int  # log time
+    # The request's hash followed by the access token's name. One byte string takes less memory than two.
+    fingerprint_and_token: bytes
+    expires_at: int  # in ms of log time
     size_bytes: int
-    outcome_kind: int  # the outcome in the compact form of ``stored_outcomes``
+    # This field and the next hold the outcome, in the compact form that ``pack_outcome`` returns.
+    outcome_kind: int
     outcome_fields: Fields
 
     def outcome(self) -> Outcome:
@@ -84,7 +88,8 @@ class Block:
     __slots__ = ("epoch", "records")
 
     def __init__(self, epoch: int) -> None:
-        self.epoch = epoch  # see ``copy_on_write``
+        # Snapshots with a higher number than this need a copy of the block before it changes; see ``copy_on_write``.
+        self.epoch = epoch
         self.records: dict[str, IdempotencyRecord] = {}
 
     def saved(self) -> list[tuple[str, IdempotencyRecord]]:
@@ -106,15 +111,18 @@ class IdempotencyTable:
     )
 
     def __init__(self, copies: CopyOnWrite | None = None) -> None:
-        self.copies = copies  # for the newest snapshot in progress
+        # Saves the old versions of changed blocks for the newest snapshot in progress. None if there is no snapshot.
+        self.copies = copies
         self._block_of: dict[str, Block] = {}
         # Not a plain dict, because getting a dict's first item is slow after many deletions from its front.
         self._blocks: OrderedDict[Block, None] = OrderedDict()
         self._last = self._add_block()
-        # The distinct ``DEDUPLICATE`` records of the last block.
+        # Many SQS deduplication records are equal. This dict interns those of the last block, so that they share one
+        # object.
         self._shared: dict[IdempotencyRecord, IdempotencyRecord] = {}
         self.size_bytes = 0
-        self.bytes_by_token: dict[bytes, int] = {}  # only access tokens that have a quota
+        # The memory that each access token's records use. Tokens without a quota are not listed.
+        self.bytes_by_token: dict[bytes, int] = {}
 
     def __len__(self) -> int:
         return len(self._block_of)
@@ -128,7 +136,7 @@ class IdempotencyTable:
         if header.ceilings and (refused := self._over_share(operation, header)):
             return refused
         if self.size_bytes < MAX_KEY_BYTES // 2:
-            return None  # below all of the limits and quotas that follow
+            return None  # no limit or quota below applies to a table that is less than half full
         if is_new_work(operation):
             max_bytes, quota = MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
@@ -188,7 +196,7 @@ class IdempotencyTable:
             self.bytes_by_token[token] = self.bytes_by_token.get(token, 0) + record.size_bytes
 
     def mark_replayed(self, key: str) -> None:
-        """Record that a claim's client has come back for its tasks, so that ``leases.withdraw`` leaves them held."""
+        """Record that a claim was retried, so that ``leases.withdraw`` does not release its tasks as abandoned."""
         block = self._block_of[key]
         save_before_change(self.copies, block)
         block.records[key] = block.records[key]._replace(outcome_kind=REPLAYED_CLAIM)
@@ -241,9 +249,10 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return dicts that keep the records alive after an import has dropped this table, to free them incrementally.
+        """Return dicts with all records, so that an import which discards this table can free them in small steps.
 
-        ``discarded.free_in_steps`` empties them. Each block is the only key of a new dict, so a step frees one block.
+        ``discarded.free_in_steps`` empties the dicts. Each block gets a dict of its own, so that one step frees one
+        block.
         """
         return [self._block_of, *[{block: None} for block in self._blocks]]
 

@@ -10,4 +10,4 @@ class ImportProgress:
         self.id = id_  # id of the export file
         self.parts = parts  # number of parts imported so far
         self.failure = failure  # why the import has failed; "" if it can continue
-        self.seqs: set[int] = set()  # insertion numbers of the imported tasks; never iterated
+        self.seqs: set[int] = set()  # the insertion numbers imported so far, to detect duplicates

@@ -26,14 +26,15 @@ class Failure(NamedTuple):
 
     id: str
     seq: int  # the insertion number of the failed task
-    last_seq: int  # the highest insertion number at the failure; later dependents are not affected
-    how: str  # such as "was deleted"
+    # The store's highest insertion number when the task failed. Dependents with a higher number are not affected.
+    last_seq: int
+    how: str  # how the task ended, such as "was deleted"
     key_queue: str
     key: str
 
 
 def need_name(task: Task) -> str:
-    """Return the name of a task in the field ``needs``.
+    """Return the name by which other tasks record, in their field ``needs``, that they need this task's result.
 
     It includes the creation time, so that a later task with the same id is not kept by mistake.
     """
@@ -46,20 +47,20 @@ class JobLinks:
     __slots__ = ("_ended_heap", "budget", "dependents", "ended", "failures", "needed")
 
     def __init__(self) -> None:
-        # Awaited id -> dependent's id -> dependent.
+        # Maps the id of each awaited task to the tasks that wait for it, which are keyed by their own ids.
         self.dependents: dict[str, dict[str, Task]] = {}
         # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
         self.budget = 0  # how many links the current entry may still remove
-        # The failures of the tasks in ``ended`` that did not succeed, oldest first. Unlike ``dependents``, ``ended``
-        # and ``failures`` are stored in snapshots.
+        # For each id in ``ended``, the unsuccessful ends of tasks with that id, oldest first. Snapshots store ``ended``
+        # and ``failures``, whereas ``dependents`` is rebuilt from the tasks.
         self.failures: dict[str, list[Failure]] = {}
         # ``need_name`` of a task -> the number of unfinished tasks that need its result.
         self.needed: dict[str, int] = {}
 
     def count_needs(self, task: Task, sign: int) -> None:
-        """Count the results that an unfinished task needs in ``needed``; with a ``sign`` of -1, undo that."""
+        """Add ``sign`` (1 or -1) to the count in ``needed`` of each result that ``task`` needs, unless it has ended."""
         for name in () if task.has_ended() else needs_of(task.shared.optional).split():
             if count := self.needed.pop(name, 0) + sign:
                 self.needed[name] = count
@@ -78,7 +79,7 @@ class JobLinks:
             self.forget_end(id_)
 
     def forget_end(self, id_: str) -> None:
-        """Note that no link to an ended task with this id is left."""
+        """Forget that a task with this id has ended. Call this when no dependent waits for that task any more."""
         self.ended.discard(id_)
         self.failures.pop(id_, None)
 

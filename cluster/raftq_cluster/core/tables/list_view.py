@@ -29,7 +29,8 @@ class ListView(Generic[T]):
         self._size = len(items)
         self._mark_at = mark_at
         self._read_count = 0
-        self._kept: dict[int, T] = {}  # old members of changed positions that are not read yet
+        # The original members at the positions that have changed before this view could read them.
+        self._kept: dict[int, T] = {}
 
     def __iter__(self) -> Iterator[T | None]:
         """Yield the members. If ``mark_at`` is within the list, yield None before that position and at the end."""
@@ -51,9 +52,10 @@ class ListView(Generic[T]):
 def view_of(
     items: list[T], mark_at: int, views: "tuple[ref[ListView[T]], ...]"
 ) -> "tuple[Iterable[T | None], tuple[ref[ListView[T]], ...]]":
-    """Return a view of ``items`` (a copy, if the list is short), and the owner's new tuple of views.
+    """Return a frozen view of ``items``, and the updated tuple of the list's open views, which the caller must store.
 
-    ``views`` is the owner's current tuple. For no markers, pass ``len(items)`` as ``mark_at``.
+    A short list is simply copied. The view has None before and after the members from ``mark_at`` on. For no such
+    markers, pass ``len(items)``.
     """
     if len(items) > MAX_COPIED:
         view = ListView(items, mark_at)
@@ -67,7 +69,7 @@ def view_of(
 def save_positions(
     views: "tuple[ref[ListView[T]], ...]", first: int, second: int
 ) -> "tuple[ref[ListView[T]], ...]":
-    """Report two positions that will change (swapped ones, or a removed one and the last). Return the live views."""
+    """Let each view save the members at two positions that are about to change. Return the views still in use."""
     alive = []
     for reference in views:
         view = reference()

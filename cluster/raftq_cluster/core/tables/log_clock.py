@@ -1,4 +1,4 @@
-"""The log time, for tables that note when their tasks were last held back (``handlers/demand``)."""
+"""A clock with which queues and groups record when a limit or a pause last blocked their claims."""
 
 
 class LogClock:

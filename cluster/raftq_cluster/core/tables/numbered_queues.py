@@ -12,21 +12,23 @@ from typing import Final
 from raftq_cluster.core.tables.first_versions import FirstVersions
 
 MAX_KEPT: Final = 10_000
-MAX_FOLDS_PER_ENTRY: Final = 1_000  # half a millisecond of work
+# The most queues whose exact serial counters one log entry merges into hash slots (half a millisecond of work).
+MAX_FOLDS_PER_ENTRY: Final = 1_000
 
 
 class NumberedQueues:
-    """A queue's name -> its next serial, and whether TaskQ's protocol created the queue.
+    """Maps an empty queue's name to its next serial, and to whether TaskQ's protocol created the queue.
 
-    That flag makes fifo the queue's default order. A folded queue loses the flag.
+    A queue that TaskQ created has fifo as its default order. That flag is lost when the queue is evicted from ``kept``.
     """
 
     __slots__ = ("first_serials", "kept")
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
-        # The folded queues. ``FirstVersions`` stores a monotonic number for each slot of a string. Here the string is a
-        # queue's name instead of a task's id, and the number is a serial instead of a version.
+        # Lower bounds for the next serials of the queues that were evicted from ``kept``. ``FirstVersions`` hashes a
+        # string to a slot, and stores a number for each slot that only grows. Here the string is a queue's name instead
+        # of a task's id, and the number is a serial instead of a version.
         self.first_serials = FirstVersions()
 
     def __len__(self) -> int:
@@ -41,9 +43,9 @@ class NumberedQueues:
         self.kept[name] = (next_serial, made_by_taskq)
 
     def take(self, name: str, made_by_taskq: bool) -> tuple[int, bool]:
-        """Return the next serial and the TaskQ flag for a queue that is being created, and stop keeping the queue.
+        """Return ``(next serial, made by TaskQ)`` for a queue that is being created, and remove it from ``kept``.
 
-        A kept queue gets its old flag back. ``made_by_taskq`` is the flag for any other queue.
+        The argument ``made_by_taskq`` is used only if the queue is not in ``kept``.
         """
         kept = self.kept.pop(name, None)
         if kept is not None:
@@ -59,17 +61,18 @@ class NumberedQueues:
     def fold_queue(self, name: str) -> None:
         """Stop keeping a queue, and remember only a lower bound for its next serial."""
         next_serial, _ = self.kept.pop(name)
-        self.first_serials.end(name, next_serial - 1)  # ``end`` adds 1
+        # ``end`` expects the last serial that was used, and adds 1 itself.
+        self.first_serials.end(name, next_serial - 1)
 
     def skip(self, count: int) -> None:
-        """Skip the next ``count`` serials of all kept and folded queues, for the operation ``SkipSerials``.
+        """Skip the next ``count`` serials of all empty queues, for the operation ``SkipSerials``.
 
         The PostgreSQL backend applies that operation after losing log entries, which may have assigned these serials.
         """
         for name, (next_serial, made_by_taskq) in self.kept.items():
             self.kept[name] = (next_serial + count, made_by_taskq)
         folded = self.first_serials.items()
-        # ``restore`` keeps the higher number of each slot.
+        # ``restore`` keeps the higher number for each slot, so this raises every used slot by ``count``.
         self.first_serials.restore([(slot, serial + count) for slot, serial in folded])
 
     def items(self) -> list[tuple[str, int, bool]]:

@@ -31,7 +31,8 @@ class SideValue:
 
     @value.setter
     def value(self, value: Value) -> None:
-        # Safe to change in place: tasks with a job header or result do not share this object.
+        # Changing ``shared`` in place is safe, because a task with a job header or result has a ``SharedFields`` of its
+        # own.
         shared = self.task.shared
         shared.optional = with_fields(shared.optional, **{self.name: value})
 
@@ -44,8 +45,9 @@ def side_value_id(task_id: str, name: str) -> str:
 Holder: TypeAlias = Task | Chunk | SideValue
 """An object whose value can be moved to disk. It has an ``id`` and a ``value``."""
 
-NEVER: Final = 2**40  # a size that no value has
-# Counted for each value in addition to its length, so that their number is limited too.
+# A ``min_bytes`` that no value reaches, so that no value is moved to disk.
+NEVER: Final = 2**40
+# Each value counts as this many extra bytes, so that a limit on ``size_bytes`` also bounds the number of values.
 OFFER_BYTES: Final = 64
 
 
@@ -58,7 +60,7 @@ class OfferedValues:
     __slots__ = ("_offers", "min_bytes", "size_bytes")
 
     def __init__(self, min_bytes: int = NEVER) -> None:
-        self.min_bytes = min_bytes  # smaller values are not offered
+        self.min_bytes = min_bytes  # smaller values always stay in memory
         self.size_bytes = 0
         self._offers: deque[tuple[Holder, bytes]] = deque()
 

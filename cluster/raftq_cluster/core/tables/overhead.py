@@ -12,29 +12,32 @@ from raftq_cluster.core.tables.task_fields import SharedFields, has_only_common_
 
 # The overhead per task. Each size is added if the condition beside it holds.
 WORK_BYTES: Final = 220  # the task was claimed or changed
-REFERENCE_BYTES: Final = 80  # its value is on disk
+REFERENCE_BYTES: Final = 80  # the task's value is on disk
 BLOCKED_BYTES: Final = 350  # the task has dependencies
 LOGS_BYTES: Final = 520  # the task has logs
 WORKFLOW_BYTES: Final = 12  # the task is in the index of workflows
-CHUNK_BYTES: Final = 180  # for each chunk of its logs, in memory or on disk
+CHUNK_BYTES: Final = 180  # added once for each chunk of the task's logs, in memory or on disk
 _SHARED_FIELDS_BYTES: Final = 120  # the task sets any field of ``SharedFields``
 _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280
 _EXPIRY_BYTES: Final = 250
 _ERROR_BYTES: Final = 130
-# A string with any non-ASCII character can take two or four bytes per character, and Python caches its UTF-8 encoding.
+# A non-ASCII error text counts this many extra bytes per character. Python may store such a string with two or four
+# bytes per character, and also caches its UTF-8 encoding.
 _WIDE_TEXT_FACTOR: Final = 3
 
 # The overhead of objects that do not belong to a single task.
 QUEUE_BYTES: Final = 1_870
-GROUPED_QUEUE_BYTES: Final = 1_400  # in addition, once the queue has had a task with a group
+# Added to ``QUEUE_BYTES`` once the queue has had a task with a group.
+GROUPED_QUEUE_BYTES: Final = 1_400
 GROUP_BYTES: Final = 1_200  # a group, including the sorted index of its ready tasks
-DEBT_BYTES: Final = 250  # a group without tasks that has had more than its share; see ``shares``
+# The record that a group without tasks has had more than its share of worker time; see ``shares``.
+DEBT_BYTES: Final = 250
 PAUSE_BYTES: Final = 700
 PLAN_BYTES: Final = 400
-AWAITED_BYTES: Final = 250  # a task that others wait for
+AWAITED_BYTES: Final = 250  # the index entry for a task that other tasks wait for
 FAILURE_BYTES: Final = 750  # an error in the list of failures
-SECTION_BYTES: Final = 600  # a section of the workflow index; a function has several
+SECTION_BYTES: Final = 600  # one of a function's sorted lists in the workflow index
 TIMER_BYTES: Final = 300  # a timer bucket, which covers about one second
 DOC_SET_BYTES: Final = 250  # a doc set, in addition to ``docs.SET_BYTES``
 NAMESPACE_BYTES: Final = 600
@@ -53,7 +56,7 @@ class Overhead:
 
 
 def shared_bytes(shared: SharedFields) -> int:
-    """Return the overhead of a task's shared fields, without its links."""
+    """Return the overhead of a task's shared fields, without the ids of its dependencies."""
     optional = shared.optional
     err = shared.err
     has_failed = bool(err or shared.origin)

@@ -30,7 +30,8 @@ class PauseTable:
         self.by_queue: dict[str, dict[str, Pause]] = {}  # queue -> key -> row
         self.size = 0
         self._ends = Deadlines()  # the end time of each row that has one, by key
-        self._counts: dict[tuple[str, bool], int] = {}  # by prefix and ``is_snooze``
+        # The number of rows for each ``(prefix, is_snooze)``, to enforce the limits.
+        self._counts: dict[tuple[str, bool], int] = {}
 
     def get(self, queue: str, group: str | None, *, is_snooze: bool) -> Pause | None:
         """Return the pause or snooze of a group. If ``group`` is None, return that of the whole queue."""
@@ -46,7 +47,7 @@ class PauseTable:
         return self.has_room_for_all([pause])
 
     def has_room_for_all(self, rows: list[Pause]) -> bool:
-        """Like ``has_room_for``, for one or more rows of the same kind and prefix."""
+        """Return whether adding ``rows`` stays within the limits. All must have the same ``is_snooze`` and prefix."""
         is_snooze = rows[0].is_snooze
         prefix = prefix_of(rows[0].queue)
         added = [self.get(row.queue, row.group, is_snooze=is_snooze) for row in rows].count(None)
@@ -56,7 +57,7 @@ class PauseTable:
         )
 
     def put(self, pause: Pause) -> None:
-        """Add a row, or replace the one of the same kind for its group."""
+        """Add a pause or a snooze. A pause replaces the group's earlier pause, and a snooze its earlier snooze."""
         key = _key(pause.queue, pause.group, pause.is_snooze)
         rows = self.by_queue.setdefault(pause.queue, {})
         if key not in rows:
@@ -84,19 +85,19 @@ class PauseTable:
                 self._counts[prefix, pause.is_snooze] = count
 
     def next_end_ms(self) -> int | None:
-        """Return when the next row ends, or None if none has an end."""
+        """Return when the next pause or snooze ends, or None if none has an end time."""
         return self._ends.next_ms()
 
     def is_due(self, now_ms: int) -> bool:
-        """Return whether the time of a row has passed."""
+        """Return whether the end time of any pause or snooze has passed."""
         return self._ends.is_due(now_ms)
 
     def due(self, now_ms: int, limit: int) -> list[Pause]:
-        """Return up to ``limit`` rows whose time has passed, the earliest first."""
+        """Return up to ``limit`` pauses and snoozes whose end time has passed, the earliest first."""
         return [self.by_queue[key.partition(" ")[0]][key] for key in self._ends.due(now_ms, limit)]
 
     def rows(self) -> list[Pause]:
-        """Return all rows. Their order is not part of the state."""
+        """Return all pauses and snoozes, in an order that can differ between nodes."""
         return [pause for rows in self.by_queue.values() for pause in rows.values()]
 
     def of_prefix(self, prefix: str) -> list[Pause]:

@@ -25,7 +25,7 @@ class PlanTable:
         self._count_by_prefix: dict[str, int] = {}
 
     def of_queue(self, queue: str) -> dict[str, Plan]:
-        """Return the plans of a queue by group, for reading."""
+        """Return a queue's plans (custom limits), by group. The caller must not change the dict."""
         return self.by_queue.get(queue, NO_PLANS)
 
     def queues_of(self, group: str) -> Iterator[str]:
@@ -58,7 +58,7 @@ class PlanTable:
             self._count_by_prefix[prefix] = count
 
     def rows(self) -> list[Plan]:
-        """Return all plans. Their order is not part of the state."""
+        """Return all plans, in an order that can differ between nodes."""
         return [plan for plans in self.by_queue.values() for plan in plans.values()]
 
     def of_prefix(self, prefix: str) -> list[Plan]:

@@ -11,15 +11,17 @@ from raftq.wire.names import prefix_of
 from raftq_cluster.core.tables.lease_grace import MAX_GRACE_MS
 
 OWNED: Final = "owned"
-FENCED: Final = "fenced"  # readable but not writable, while it is copied
-RELEASED: Final = "released"  # handed over; the data is kept until the target serves it
+FENCED: Final = "fenced"  # the prefix is read-only here while it is copied to another shard
+# This shard has given up the prefix, but keeps the data until the target shard serves it.
+RELEASED: Final = "released"
 RECEIVING: Final = "receiving"
-RECEIVED: Final = "received"  # the copy is complete
+RECEIVED: Final = "received"  # this shard has a complete copy, but does not serve it yet
 DROPPING: Final = "dropping"  # this shard deletes its copy
 GONE: Final = "gone"
 PHASES: Final = (OWNED, FENCED, RELEASED, RECEIVING, RECEIVED, DROPPING, GONE)
 
-MAX_PREFIXES: Final = 1_000  # limited because shards send each other the whole table
+# The most moved prefixes that a shard can record. There is a limit because shards send each other the whole table.
+MAX_PREFIXES: Final = 1_000
 LEASE_STEP_MS: Final = 1_000  # a lease that ends during a move is extended by this much at a time
 
 
@@ -33,20 +35,25 @@ class PrefixRow(NamedTuple):
     """One shard's view of a prefix. If shards disagree, the row with the highest epoch is current."""
 
     prefix: str
-    # The epoch is raised when a move starts, and again when it is decided. So it is odd during the copy.
+    # The epoch is raised when a move starts, and again when the move is committed or cancelled. So it is odd during the
+    # copy.
     epoch: int
     phase: str
     owner: str  # the shard that owns the prefix in this epoch
     target: str = ""  # the shard to which the prefix is being copied
-    since_ms: int = 0  # when the move started; in ``OWNED``, when it ended
-    grace_until_ms: int = 0  # leases from before ``since_ms`` last at least until then
-    attempt: int = 0  # identifies the copy that is being received
+    since_ms: int = 0  # when the move started, or, in the phase ``OWNED``, when it ended
+    # Leases that were granted before ``since_ms`` do not expire before this time.
+    grace_until_ms: int = 0
+    attempt: int = 0  # identifies the attempt to copy the prefix to this shard
     parts: int = 0  # the number of parts of the copy received so far
     tasks: int = 0
     failure: str = ""  # why the last move was cancelled
 
     def opened(self, epoch: int, owner: str, now_ms: int) -> "PrefixRow":
-        """Return the row of a shard that serves the prefix from now on. As after an outage, leases are extended."""
+        """Return the row for a shard that serves the prefix from now on.
+
+        The row gives existing leases a grace period, because they could not be renewed during the move.
+        """
         grace_ms = min(max(now_ms - self.since_ms, LEASE_STEP_MS), MAX_GRACE_MS)
         return PrefixRow(
             self.prefix, epoch, OWNED, owner, "", now_ms, now_ms + grace_ms, tasks=self.tasks
@@ -61,8 +68,8 @@ class PrefixTable:
     def __init__(self) -> None:
         self._by_prefix: dict[str, PrefixRow] = {}
         self.rows: tuple[PrefixRow, ...] = ()  # sorted; each change makes a new tuple
-        self.closed: frozenset[str] = frozenset()  # not writable here
-        self.away: frozenset[str] = frozenset()  # not readable here either
+        self.closed: frozenset[str] = frozenset()  # the prefixes that clients cannot write here
+        self.away: frozenset[str] = frozenset()  # the prefixes that clients cannot even read here
         self.moving: tuple[str, ...] = ()
         self.dropping: tuple[str, ...] = ()
 

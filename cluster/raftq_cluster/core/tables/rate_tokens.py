@@ -20,9 +20,11 @@ from raftq_cluster.core.tables.settings import SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
 MAX_KEPT: Final = 100_000  # the maximum number of token buckets of empty queues and groups
-# When the table is full, a prefix with more than 1/100 of ``MAX_KEPT`` buckets is evicted from first.
+# A prefix counts as large if it has more than ``MAX_KEPT / _LARGE_DIVISOR`` token buckets. When the table is full, the
+# buckets of large prefixes are evicted first.
 _LARGE_DIVISOR: Final = 100
-_MAX_STEPS: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
+# The most token buckets that one log entry drops, and the most queues that it wakes (about 1 ms of work).
+_MAX_STEPS: Final = 1_000
 
 
 def group_key(queue: str, group: str) -> str:
@@ -58,24 +60,26 @@ class RateLimits:
     __slots__ = ("_buckets", "_by_prefix", "_large", "rate_changed", "throttled", "waiting")
 
     def __init__(self) -> None:
-        # Empty queue or group -> the time at which its bucket is full again. Its ``empty_at_us`` is the extra number of
-        # ``Deadlines``, which the other two tables do not use.
+        # Maps each group, and each empty queue, to the time at which its token bucket is full again. The bucket's
+        # state, ``empty_at_us``, is stored as the entry's extra number (``Deadlines.number_of``).
         self._buckets = Deadlines()
-        # Indexes of ``_buckets``: its times by prefix, and an ordered set of the prefixes that have many buckets.
+        # Two indexes for choosing which bucket to evict: the entries of ``_buckets`` by prefix, and an ordered set of
+        # the prefixes that have many buckets.
         self._by_prefix: dict[str, Deadlines] = {}
         self._large: dict[str, None] = {}
-        # Queue with ready tasks -> time of its next token, or of its next batch. See ``update_waiting``.
+        # Maps each queue whose ready tasks wait for a rate token or for a batch to the time at which that wait ends.
         self.waiting = Deadlines()
 
-        # ``handlers/group_rates`` fills and empties these two.
+        # The next two tables are maintained by ``handlers/group_rates``.
         self.throttled = Deadlines()  # group without a token -> time of its next token
-        # An ordered set of the groups that have not been reevaluated since their rate changed.
+        # An ordered set of the groups whose rate has changed, and whose entry in ``throttled`` may be out of date.
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:
         """Add a queue to ``waiting`` if its ready tasks wait for a token or for their batch, and remove it otherwise.
 
-        Call this after the queue's ready tasks, tokens or settings have changed, or waiting claims miss its next token.
+        Call this after the queue's ready tasks, tokens or settings have changed. Otherwise waiting claims are not woken
+        when the next token is available.
         """
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
@@ -94,7 +98,8 @@ class RateLimits:
         """
         buckets = self._buckets
         for _ in range(_MAX_STEPS):
-            # Above ``MAX_KEPT``, forget buckets that have not refilled yet, which gives them all their tokens early.
+            # If there are too many buckets, drop even those that have not refilled yet. Their queues or groups then get
+            # all their tokens back early.
             is_overfull = len(buckets) > MAX_KEPT
             if not (is_overfull or buckets.is_due(now_ms)):
                 break
@@ -107,11 +112,12 @@ class RateLimits:
             rate = rate_of(settings, name)
             empty_at_us = buckets.number_of(name)
             if not is_overfull and rate is not None and rate.full_ms(empty_at_us) > now_ms:
-                # The rate was lowered meanwhile.
+                # The rate was lowered after the bucket was stored, so the bucket is not full yet. Keep it longer.
                 self.store_bucket(name, empty_at_us, rate.full_ms(empty_at_us))
                 continue
             self._remove_bucket(name)
-            if is_overfull and name in self.throttled:  # the evicted group has all its tokens again
+            # Dropping the bucket has given the group all its tokens back, so end its throttling now.
+            if is_overfull and name in self.throttled:
                 self.throttled.put(name, now_ms)
         return self.waiting.take_due(now_ms, _MAX_STEPS)
 
@@ -156,7 +162,7 @@ class RateLimits:
         return [key for key, _ in self._buckets.items() if is_group_key(key)]
 
     def resume_queue(self, queue: Queue) -> None:
-        """Move the stored ``empty_at_us`` into a new queue, or drop it if the queue has no rate."""
+        """Give a recreated queue the token bucket saved when it became empty, if the queue still has a rate."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
         self._remove_bucket(queue.name)

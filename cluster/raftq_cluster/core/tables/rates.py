@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _SECOND_MS: Final = 1_000
 # Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
-# advance the time. With a ``burst`` they are exact, because a small bucket would overflow meanwhile.
+# advance the time. If ``burst`` is set, the times are not rounded, because a small bucket would overflow and lose
+# tokens during the extra wait.
 WAKE_MS: Final = 10
 
 
@@ -32,7 +33,8 @@ class Rate(NamedTuple):
     def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
         """Return whether the bucket is more than half full.
 
-        It must also have more than 1.1 tokens, so that the normal latency of a claim does not look like underuse.
+        More than 1.1 tokens must also have accrued. A claim always arrives a little after its token, so a bucket that
+        holds only one token would otherwise always look underused.
         """
         return 10 * (now_ms * 1_000 - empty_at_us) > max(5 * self.capacity, 11) * self.spacing_us
 

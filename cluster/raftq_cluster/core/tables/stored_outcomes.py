@@ -24,17 +24,19 @@ _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
 _ITEM_BYTES: Final = 40  # estimated memory of one value in a column
 _FAILED_BYTES: Final = 200  # estimated memory of one failed part of a refusal
 _NO_VALUE: Final = (b"",)
-_OMITTED: Final = "?"  # in place of an error text, so that a replay knows which rows had one
+# Stored instead of a task's error text, so that the response to a retry can tell which rows had an error.
+_OMITTED: Final = "?"
 
 Fields: TypeAlias = tuple[Any, ...]
 
 
 class _Shape(NamedTuple):
-    """Describes one class of rows."""
+    """Describes how to store the rows of one class, such as ``TaskRow``."""
 
     type: Any
-    value_position: int = -1  # -1 if the rows have no value
-    text_positions: tuple[int, ...] = ()  # of strings that can be long, and count toward the size
+    value_position: int = -1  # the index of the field ``value``, or -1 if there is none
+    # The indexes of the string fields that can be long, and therefore count toward the estimated size.
+    text_positions: tuple[int, ...] = ()
 
 
 _TASK_VALUE: Final = TaskRow._fields.index("value")
@@ -48,7 +50,8 @@ _SETS: Final = _Shape(outcomes.SetRow)
 _POSTED: Final = _Shape(outcomes.Posted)
 _LOST: Final = _Shape(outcomes.LostTask)
 
-# The outcome kinds that need a name. The others appear only as numbers in ``OUTCOMES``.
+# A kind is the number under which a class of outcomes is stored. Only the kinds that code refers to have constants;
+# ``OUTCOMES`` lists all.
 CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
@@ -81,14 +84,15 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
             return MODIFIED, (_stored_task(row, len(row.optional)),), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
         row = outcome.tasks[0]
-        # A claimed task has no ``after`` to add to the size.
+        # A claimed task waits for no other tasks, so its ``after`` is empty and adds nothing to the size.
         return CLAIMED, (_stored_task(row, len(row.optional)),), _ROW_BYTES
 
     kind, shapes = _KINDS[type(outcome)]
     if kind == REFUSED:
         return _pack_refusal(outcome)
 
-    # The other outcomes consist of lists of rows. ``Settled`` has a single row, so it is itself such a list.
+    # Each field of the remaining outcomes is a list of rows. The only field of ``Settled`` is a single row, so treat
+    # that outcome itself as a list of one row.
     row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
     size_bytes = 0
     fields: list[Fields] = []
@@ -116,7 +120,10 @@ def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
 
 
 def _stored_task(row: TaskRow, optional_count: int) -> Fields:
-    """Return a task's row without value, headers and error text, with ``optional_count`` fields for ``optional``."""
+    """Return a task's row as a flat tuple, without its value, headers and error text.
+
+    The tuple ends with exactly ``optional_count`` optional fields, so that all rows of a list have the same length.
+    """
     if row.err:
         row = row._replace(err=_OMITTED)
     stored: Fields = (

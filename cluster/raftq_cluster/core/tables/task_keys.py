@@ -1,4 +1,4 @@
-"""Indexes from a key to the tasks that use it, and from a schedule to its runs. Both are derived, and in no snapshot.
+"""Indexes from a key to the tasks that use it, and from a schedule to its runs. Snapshots store neither index.
 
 A key belongs to the queue into which its task was inserted, wherever the task moves. Of the tasks with one key, at most
 one is the *latest* use; the others have the field ``replaced``. ``handlers/task_keys`` has the rules.
@@ -20,7 +20,7 @@ class TaskKeys:
         self.latest_by_key: dict[tuple[str, str], Task] = {}
         # The replaced tasks that have not ended: (queue, key) -> id -> task.
         self.running_by_key: dict[tuple[str, str], dict[str, Task]] = {}
-        # The scheduled runs that are still in their function's queue: schedule -> id -> task.
+        # The runs that each schedule has enqueued, and that have neither ended nor failed: schedule -> task id -> task.
         self.runs_by_schedule: dict[str, dict[str, Task]] = {}
 
     def latest(self, queue: str, key: str) -> Task | None:

@@ -23,7 +23,8 @@ from raftq_cluster.core.stored_value import Value
 
 SEAL_BYTES: Final = 4_096
 MAX_STATUS_BYTES: Final = 32 * 1024
-STREAM_KEEP_MS: Final = 300_000  # the least time for which an ended task with a stream is kept
+# An ended task with an output stream is kept at least this long, so that readers can finish reading.
+STREAM_KEEP_MS: Final = 300_000
 
 _NAME_BYTES: Final = 60  # the memory of a string without its characters
 _MAX_DIGITS: Final = 20  # the maximum length of the position in a chunk's id
@@ -53,7 +54,7 @@ def chunk_id(task_id: str, log: str, start: int) -> str:
 
 
 def task_id_of(id_: str) -> str:
-    """Return the id of a task, or of the task to which the chunk with this id belongs."""
+    """Return the task id within ``id_``, which is either a task's id or the id of one of its log chunks."""
     return id_.partition(" ")[0]
 
 
@@ -64,12 +65,12 @@ def describe_value(id_: str) -> str:
 
 
 def names_bytes(names: tuple[str, ...] | None) -> int:
-    """Return what ``only_signals`` adds to the size of the store."""
+    """Return how many bytes a workflow's signal filter (``only_signals``) adds to the size of the store."""
     return sum([_NAME_BYTES + len(name) for name in names or ()])
 
 
 class SavedLog(NamedTuple):
-    """A copy of a log. ``chunks`` has the first position and the value of each."""
+    """A copy of a log, for a snapshot. ``chunks`` has ``(position of the first record, data)`` for each chunk."""
 
     name: str
     start: int
@@ -80,7 +81,11 @@ class SavedLog(NamedTuple):
 
 
 class Log:
-    """One log. Its first chunk may begin before ``start``. ``tail`` has the records from ``tail_start`` on."""
+    """One log of a task, with the records at the positions from ``start`` up to ``end``.
+
+    Older records are in immutable ``chunks``, and the records from ``tail_start`` on are in ``tail``. After a trim, the
+    first chunk may still contain records before ``start``.
+    """
 
     __slots__ = ("chunks", "end", "name", "start", "tail", "tail_start")
 
@@ -110,7 +115,7 @@ class Log:
         )
 
     def chunk_at(self, start: str) -> Chunk | None:
-        """Return the chunk whose id ends with this position, if there is one. ``start`` can be any string."""
+        """Return the chunk that begins at position ``start``, or None. ``start`` is unchecked text from a chunk id."""
         if start.isdecimal() and len(start) <= _MAX_DIGITS:
             index = bisect_right(self.chunks, int(start), key=_by_start) - 1
             if index >= 0 and self.chunks[index].start == int(start):
@@ -148,14 +153,17 @@ class TaskLogs:
 
     def __init__(self, id_: str, epoch: int) -> None:
         self.id = id_
-        self.epoch = epoch  # see ``copy_on_write``
+        # Snapshots with a higher number than this need a copy of the logs before they change; see ``copy_on_write``.
+        self.epoch = epoch
         self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
-        self.stream = _NO_STREAM  # shared until ``open_log``, because most workflows emit nothing
-        self.attempt_start = 0  # the end of the stream at the task's last claim
+        # Most workflows emit no output, so they share one empty stream until ``open_log`` creates their own.
+        self.stream = _NO_STREAM
+        self.attempt_start = 0  # the stream position at which the current attempt's output begins
         self.stream_bytes = 0
         self.status = b""  # JSON that the holder has set; b"" if there is none
         self.cancel_end = 0  # the position after the last cancellation in the inbox
-        self.only_signals: tuple[str, ...] | None = None  # the signal filter of the last ``Append``
+        # Which signal names the workflow accepts, as set by its last journal append. None accepts all.
+        self.only_signals: tuple[str, ...] | None = None
         # The total size of the logs, the status and the signal filter, and the part of it that is on disk. With these
         # totals, moving a task need not visit its chunks.
         self.size_bytes = self.stored_bytes = 0
@@ -177,11 +185,11 @@ class TaskLogs:
         return self.journal.chunks + self.inbox.chunks + self.stream.chunks
 
     def has_unread_cancel(self) -> bool:
-        """Return whether the inbox has a cancellation that is not trimmed yet."""
+        """Return whether the inbox has a cancellation that the worker has not yet read and trimmed."""
         return self.cancel_end > self.inbox.start
 
     def page(self, log: Log, position: int | None, max_bytes: int) -> LogPage:
-        """Return the records of a log from ``position`` on; see ``queries.Logs``. This reads no chunk."""
+        """Return the records of a log from ``position`` on. Chunks on disk are returned as references, and not read."""
         first = log.end if position is None else min(max(position, log.start), log.end)
         rows: list[ChunkRow] = []
         for index in range(log.index_of(first), len(log.chunks) + bool(log.tail)):
@@ -202,7 +210,7 @@ class TaskLogs:
         self.stream_bytes += len(data) if log is self.stream else 0
 
     def seal(self, log: Log) -> Chunk:
-        """Turn a tail, which must not be empty, into a chunk."""
+        """Turn a log's newest records (its ``tail``, which must not be empty) into an immutable chunk."""
         chunk = Chunk(self.id, log.name, log.tail_start, log.tail)
         log.chunks.append(chunk)
         log.tail = b""
@@ -210,7 +218,7 @@ class TaskLogs:
         return chunk
 
     def add_chunk(self, log: Log, start: int, end: int, value: Value) -> Chunk:
-        """Add a chunk of a snapshot to a log that has no tail."""
+        """Append a chunk that was read from a snapshot. The log's ``tail`` must be empty."""
         chunk = Chunk(self.id, log.name, start, value)
         log.chunks.append(chunk)
         log.tail_start = log.end = end

@@ -12,9 +12,10 @@ JobState: TypeAlias = Literal[
 
 
 def is_worker_queue(queue: str) -> bool:
-    """Return whether workers trust all tasks in a queue. Adding one then needs ``change`` as well as ``insert``.
+    """Return whether a queue is a function's done queue, whose tasks workers trust to be real results.
 
-    A queue with ``gc=0`` that belongs to no function is not one of them: EntroQ's clients put expiring tasks there.
+    Adding a task to such a queue needs the permission ``change`` as well as ``insert``. A queue with ``gc=0`` that
+    belongs to no function does not count, because EntroQ's clients put ordinary expiring tasks there.
     """
     return role_of(queue) == "done" and role_of(work_queue_of(queue)) != "done"
 
@@ -22,7 +23,8 @@ def is_worker_queue(queue: str) -> bool:
 def is_dead_lettered(role: Role, origin: str) -> bool:
     """Return whether a task with this ``origin`` is dead-lettered, given the role of its queue.
 
-    Workers and SQS can use any queue as a dead-letter queue. So a task is also dead-lettered if an error has moved it.
+    Workers and SQS can use any queue as a dead-letter queue. So a task is also dead-lettered if it has an ``origin``,
+    which is set when a task is moved with an error.
     """
     return role == "dead_letter" or (origin != "" and role != "done")
 
@@ -41,7 +43,8 @@ def state_of(row: TaskRow, now_ms: int) -> JobState:
         fields = OptionalFields(*row.optional)
         if fields.cancelled:
             return "failed" if fields.reason_code in FAILURE_CODES else "cancelled"
-    is_due = row.at <= max(now_ms, row.modified)  # the row may come from a node that is ahead
+    # The row may come from a node whose log time is ahead of ``now_ms``, so use the later of the two times.
+    is_due = row.at <= max(now_ms, row.modified)
     if has_holder(row) and not is_due:
         return "running"
     role = role_of(row.queue)

@@ -34,7 +34,8 @@ class Timers:
         self._unsorted: dict[int, dict[str, Task]] = {}  # unsorted buckets: tasks by id
         self._sorted: dict[int, SortedList[Task]] = {}  # sorted buckets: tasks in arrival order
         self._numbers = SortedList[int](int)  # the numbers of all buckets
-        # The bucket number of the log time; new buckets up to it are sorted at once.
+        # The number of the bucket that contains the current log time. A new bucket with this or a lower number is due,
+        # so it is sorted at once.
         self._current = -1
 
     def bucket_count(self) -> int:
@@ -56,7 +57,7 @@ class Timers:
             self._sort(number)
 
     def _add_to_sorted_or_new(self, number: int, task: Task) -> None:
-        """Put a task into a sorted bucket, or a new one."""
+        """Add a task to the sorted bucket ``number``, or create the bucket if it does not exist."""
         if number in self._sorted:
             self._sorted[number].add(task)
             return
@@ -104,7 +105,9 @@ class Timers:
                 queue = task.queue
                 old_pos = task.pos
                 queue.unindex_delayed(task)
-                yield task  # if the caller adds it again, it is in ``queue.waiting`` twice for a moment
+                # If the caller adds the task to the timers again, it is in ``queue.waiting`` twice until the removal
+                # below.
+                yield task
                 queue.waiting.remove(old_pos)
 
     def is_due(self, now_ms: int) -> bool:

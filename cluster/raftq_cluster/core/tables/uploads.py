@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-# How long an upload waits for its next part or its operation. A node gives up on a log entry much sooner.
+# An upload is dropped if nothing more arrives for this long. By then, the sending node has long given up.
 UPLOAD_MS: Final = 60_000
 # The maximum total size of all uploads, beyond which the oldest are dropped. Each node sends one upload at a time, so
 # only abandoned uploads can reach this limit.
@@ -27,7 +27,7 @@ class UploadTable:
         self.size_bytes = 0
 
     def add(self, id_: str, expires_at: int, offset: int, data: bytes) -> bool:
-        """Add a part. If the upload does not end at ``offset``, drop it instead, and return False."""
+        """Append a part. If ``offset`` is not the upload's size so far, drop the upload and return False."""
         upload = self.take(id_)
         if upload.size_bytes != offset:
             return False
@@ -48,7 +48,7 @@ class UploadTable:
         return False
 
     def expire(self, now_ms: int) -> None:
-        """Drop the uploads that are due."""
+        """Drop the expired uploads, and the oldest uploads while the total size exceeds the limit."""
         while self.is_due(now_ms):
             self.take(next(iter(self.by_id)))
 

@@ -5,7 +5,7 @@ The counts are derived from the tasks, so they are in no snapshot.
 
 
 class Usage:
-    """The tasks in all queues of one prefix. ``size_bytes`` is their part of ``State.value_bytes``."""
+    """The number of tasks in all queues of one prefix, and the size of their data."""
 
     __slots__ = ("size_bytes", "tasks")
 

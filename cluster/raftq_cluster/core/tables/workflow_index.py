@@ -24,7 +24,7 @@ _SIGNALS_FIELD: Final = b'"signals":'
 DROPPED_FIELD: Final = b'"dropped":['
 
 position_of: Final = attrgetter("created", "id")
-"""Returns a workflow's position in the list. It never changes, and the job history has it too."""
+"""Returns a workflow's sort key for listings. The key never changes, and is also available in the job history."""
 
 
 def _live_section(status: bytes) -> str:
@@ -34,7 +34,10 @@ def _live_section(status: bytes) -> str:
 
 
 class WorkflowIndex:
-    """All tasks of the kind ``WORKFLOW``. ``functions`` has the sections of each function; none of them is empty."""
+    """An index of all workflows.
+
+    ``functions`` maps each function to its sections: non-empty sorted lists of workflows in a similar state.
+    """
 
     __slots__ = ("_overhead", "functions")
 
@@ -78,7 +81,10 @@ class WorkflowIndex:
             self.add(task, new)
 
     def before(self, function: str, names: Sequence[str], position: Any) -> Iterator[Task]:
-        """Yield the workflows of some sections before a position, the newest first. Change no task meanwhile."""
+        """Yield a function's workflows that are older than ``position``, the newest first.
+
+        Only the index sections in ``names`` are read. Do not change any task during the iteration.
+        """
         sections = self.functions.get(function, {})
         lists = [sections[name].before(position) for name in names if name in sections]
         return iter(merge(*lists, key=position_of, reverse=True))

@@ -15,7 +15,7 @@ def add_links(state: State, task: Task) -> None:
 
 
 def drop_links(state: State, task: Task) -> None:
-    """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
+    """Remove all of a task's dependencies. Call ``State.save`` first, for snapshots in progress."""
     after, task.shared.after = task.shared.after or (), None
     for id_ in after:
         state.links.remove(id_, task)
@@ -24,7 +24,10 @@ def drop_links(state: State, task: Task) -> None:
 
 
 def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
-    """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""
+    """Make a blocked task wait for ``new_id`` instead of ``old_id``.
+
+    The caller must then give the task a higher insertion number than that of ``new_id`` (``renumbering.renumber``).
+    """
     state.save(task)
     after = task.shared.after
     assert after is not None
@@ -42,7 +45,7 @@ def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
     if not own.after_needs or own.cancelled:
         return
     if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
-        # The dependent waited only for the previous task with its key to stop, not to succeed.
+        # Do not cancel: the failed task is an earlier task with the same key, which only had to stop, not to succeed.
         return
     state.save(dependent)
     reason = f"its dependency {failure.id} {failure.how}"

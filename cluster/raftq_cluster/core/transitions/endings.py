@@ -11,9 +11,10 @@ from raftq_cluster.core.tables.task_fields import work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import owned_logs
 
-MAX_OUTCOME_CHARS: Final = 4_000  # of the error in a child's outcome
-# An ended task that is still needed after its ``keep_ms`` is checked again when its age has doubled. These are the
-# bounds of that interval.
+# A child task's error text is cut to this length in the message to its parent.
+MAX_OUTCOME_CHARS: Final = 4_000
+# An ended task that other tasks still need is kept beyond its ``keep_ms``, and checked again when the time since its
+# end has doubled. The wait between two checks stays within these bounds.
 MIN_RECHECK_MS: Final = 60_000
 MAX_RECHECK_MS: Final = 3_600_000
 # Maps the reason code of a cancelled task to the phrase for its dependents: "its dependency ID has expired".
@@ -36,7 +37,8 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
     if not (has_dependents or is_child):
         return
     has_succeeded = is_done and not (task.is_cancelled() or task.is_dead_lettered())
-    if has_dependents:  # ``unblocking`` processes the dependents later, a batch per entry
+    # Only record the end here. ``unblocking`` updates the dependents later, a limited number per log entry.
+    if has_dependents:
         state.links.end(task.id)
         if not has_succeeded:
             state.links.fail(failure_of(state, task))
@@ -66,10 +68,10 @@ def parent_of(state: State, task: Task) -> Task | None:
 
 
 def resumer_of(state: State, task: Task) -> Task | None:
-    """Return the parent of a failed child workflow, as long as a requeue could resume the child from its journal.
+    """Return the parent of a failed child workflow, if the parent could still resume the child. Otherwise return None.
 
-    The child can no longer be resumed once the parent restarts, needs a fork, or ends. The exception is an ended parent
-    that is itself a failed child which can be resumed.
+    A parent cannot resume the child after the parent has restarted, or has failed with ``needs_fork``. Nor can a parent
+    that has ended, unless it is itself a failed child that can be resumed.
     """
     fields = OptionalFields(*task.shared.optional)
     parent = state.tasks.get(fields.parent) if fields.resumed_by else None
@@ -98,7 +100,7 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
         code = (fields.reason_code or "cancelled") if fields.cancelled else "deleted"
         has_error = code in ("failed", "leases_expired", "deleted")
         text = (has_error and child.shared.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
-    if child.has_ended():  # otherwise it is being deleted
+    if child.has_ended():  # a child that is being deleted needs no update
         frees_key = not has_succeeded and fields.key != ""
         state.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
         can_resume = code == "failed" and child.shared.kind == WORKFLOW
@@ -119,11 +121,11 @@ def free_key(state: State, task: Task) -> None:
 
 
 def postpone_collection(state: State, task: Task) -> bool:
-    """Return True if an ended task is still needed. If so, free its key and check it again later.
+    """If an ended task is still needed, postpone its deletion, free its key, and return True.
 
-    It is needed while an unfinished task needs its result, while its parent could resume it, and for a few minutes
-    after its stream has ended. The caller has taken it from the ready list. Its version and the time of its end stay
-    the same.
+    A task is needed while an unfinished task needs its result, or while its parent could resume it. A task with an
+    output stream is also needed for a few minutes after its end. The caller must have removed the task from the ready
+    list. The task's version and end time do not change.
     """
     until_ms = task.modified + STREAM_KEEP_MS if owned_logs.has_stream(state, task) else 0
     if need_name(task) in state.links.needed or resumer_of(state, task) is not None:

@@ -9,13 +9,13 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-# Finds the header that turns the history off, which is faster than decoding the headers for each event. It cannot match
-# inside a string, because JSON escapes the quotes there.
+# Matches the task header that turns the history off. Searching the raw JSON is faster than decoding it for each event.
+# The pattern cannot match inside a string value, because JSON escapes the quotes there.
 _HISTORY_OFF: Final = re.compile(f'[{{,]"{HISTORY_HEADER}":"off"'.encode())
 
 
 def record_claim(state: State, task: Task) -> None:
-    """Remember when an attempt began, for the event that ends it."""
+    """Remember when a task was claimed, so that the history event at the end of the attempt has the start time."""
     state.history.claimed_at[task.id] = state.now_ms
 
 

@@ -12,12 +12,12 @@ from raftq_cluster.core.transitions import stored_values
 
 
 def has_stream(state: State, task: Task) -> bool:
-    """Return whether a task has emitted anything."""
+    """Return whether a task has written anything to its output stream."""
     return state.logs_of(task.id).stream.end > 0
 
 
 def append_record(state: State, task: Task, record: LogRecord) -> None:
-    """Add a record to the log for its type. The task itself does not change."""
+    """Append a record to a task's journal, inbox or stream, depending on the record's type."""
     append_records(state, task, [record])
 
 
@@ -63,11 +63,11 @@ def post(state: State, task: Task, record: LogRecord) -> None:
 
 
 def end_suspension(state: State, task: Task) -> None:
-    """Clear the flag ``suspended`` of a task that has left the timers, if it is set."""
+    """Clear a task's flag ``suspended``, if it is set. The caller must have removed the task from the timers."""
     shared = task.shared
     if is_suspended(shared.optional):
-        # Change the field in place, because ``set_fields`` would triple the time of an entry in which very many timers
-        # are due.
+        # Change the field in place. With ``set_fields``, a log entry that wakes very many tasks would take three times
+        # as long.
         state.touched.append(task.seq)
         state.save(task)
         state.overhead.size_bytes -= shared_bytes(shared)
@@ -128,7 +128,8 @@ def _seal(state: State, logs: TaskLogs, log: Log) -> None:
 def move_logs(state: State, task: Task, queue: Queue) -> None:
     """Charge a task's logs to the queue that it moves to.
 
-    If that is a done queue, seal the logs and drop the task's status.
+    If that is a done queue, drop the task's status, and turn each log's newest records into a chunk that can move to
+    disk.
     """
     logs = open_logs(state, task)
     task.queue = queue

@@ -57,7 +57,7 @@ def has_value(state: State, holder: Holder, value: Value) -> bool:
 
 
 def swap_value(state: State, holder: Holder, old: Value, new: Value) -> None:
-    """Replace a value by its reference or a reference by its value, if the task or chunk still has ``old``.
+    """Swap an in-memory value for its on-disk reference, or the reverse, if ``holder`` still has the value ``old``.
 
     Snapshots in progress keep ``old``. So a snapshot refers only to value files that existed when it started.
     """
