@@ -42,15 +42,16 @@ class Shards(Protocol):
     ) -> list[tuple[list[Operation], list[Any]]]:
         """Group operations by shard. Submit each group alone, so that a slow shard delays no other.
 
-        ``tags`` has one item for each operation, such as the future for its outcome, and is grouped in the same way.
-        ``is_one_queue`` says that all operations name the same queue, which saves looking at each.
+        ``tags`` has one item for each operation, such as the future for its outcome. Each group is returned with its
+        tags. Pass ``is_one_queue`` if all operations name the same queue, so that the shard is looked up only once.
         """
         ...
 
     async def ask(self, client: "ServiceApi", verb: Any, document: Any) -> tuple[int, Any]:
-        """Execute a verb at the shards that have the data, and return the log index and the reply.
+        """Execute an API request on the shards that hold its data, and return the log index and the reply.
 
-        ``client`` is the service as the caller may use it. ``verb`` is a ``verbs.Verb``; that module imports this one.
+        ``client`` is the service restricted to the caller's permissions. ``verb`` is a ``verbs.Verb``, but is annotated
+        as ``Any`` to avoid a circular import.
         """
         ...
 
@@ -82,9 +83,9 @@ class ServiceApi(Protocol):
         ...
 
     def while_authorized(self) -> AbstractAsyncContextManager[None]:
-        """Return a context for a wait.
+        """Return a context manager to wrap around a long wait.
 
-        It ends the wait with a ``Refusal`` if the token expires or loses a permission.
+        If the client's token expires or loses a permission, the wait is interrupted with a ``Refusal``.
         """
         ...
 
@@ -101,7 +102,7 @@ class ServiceApi(Protocol):
         ...
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
-        """Submit operations in order. ``sink`` is called once with their outcomes."""
+        """Submit operations in order. The callback ``sink`` is called once, with the outcomes of all of them."""
         ...
 
     def claim(self, claim: Claim, wait_ms: int, sink: Sink) -> Callable[[], None]:
@@ -121,9 +122,10 @@ class ServiceApi(Protocol):
         ...
 
     def with_permissions(self, permissions: int, /, *queues: str) -> "ServiceApi":
-        """Return a service for the same tenant that has exactly these permissions, whatever its token has.
+        """Return a service for the same tenant that has exactly ``permissions`` on ``queues``.
 
-        It is for what a dialect does on a client's behalf, after it has checked the client with :meth:`allows`.
+        The token's own permissions are ignored. Use this for internal work on a client's behalf, and check the client's
+        permission with :meth:`allows`.
         """
         ...
 
@@ -140,8 +142,8 @@ class ServiceApi(Protocol):
     ) -> asyncio.Future[bool]:
         """Return a future that completes when a task may have changed and should be read again.
 
-        Its result is True if an event of the task completed it, and False if it is only time to check again.
-        :meth:`Watches.next_change` says what ``watch`` means.
+        The future's result is True if an event of the task has occurred, and False if the caller should merely check
+        again. :meth:`Watches.next_change` says what ``watch`` means.
         """
         ...
 

@@ -47,10 +47,12 @@ from raftq_cluster.version import VERSION as RAFTQ_VERSION
 _ID_BYTES: Final = 16
 _EXPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
 _SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\x9f]")
-# The largest counter (version, number of claims, insertion number) that a file may contain. It is half of what a
-# snapshot allows, so that an imported counter never grows until other nodes would refuse the snapshot.
+# The largest counter (version, number of claims, insertion number) that an imported file may contain. Counters keep
+# growing after the import, and nodes refuse a snapshot with too large a counter. So this is only half of the limit for
+# snapshots.
 MAX_COUNT: Final = 2**52
-# Records in one part of a file, limited because a part is applied in one step. Exports write parts of 256.
+# The most records that one part of an imported file may have. A part is applied without interruption, so it must be
+# small. Exports write 256 records per part.
 MAX_RECORDS: Final = 4_096
 _COPY_CHUNK_BYTES: Final = 256 * 2**10
 
@@ -60,8 +62,10 @@ async def export_file(
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a file with the whole current state. If you stop early, close the iterator.
 
-    With ``stale``, export this node's state without asking the leader. It may lack the latest changes. With ``shard``,
-    the chunks are one section of a file that covers ``shards``.
+    With ``stale``, export this node's state without asking the leader, so the file may lack the latest changes.
+
+    In a sharded cluster, the file has one section for each name in ``shards``. The chunks are then only the section of
+    ``shard``.
 
     Raises:
         Refusal: ``unavailable``.
@@ -139,9 +143,10 @@ class IncomingFile:
         self._shard = shard
         self._is_default_shard = is_default_shard
         self._log_format = log_format
-        # ``open`` sets these from the header.
+        # ``open`` reads ``id`` and ``seq`` from the file's header.
         self.id = ""
-        self.seq = 0  # the last insertion number of the exporting store
+        # Tasks are numbered in order of insertion. This is the last number that the exporting cluster has used.
+        self.seq = 0
         # The footer of the imported section, once it has been read.
         self._footer: Footer | None = None
 
@@ -157,8 +162,8 @@ class IncomingFile:
         if frame.shards:
             is_own = shard in frame.shards if shard else len(frame.shards) == 1
         else:
-            # A file from a cluster without shards may replace only the data of the default shard, which is what such a
-            # cluster becomes when shards are added.
+            # The file comes from a cluster without shards. Such a cluster becomes the default shard when shards are
+            # added. So only on the default shard may the file replace existing data.
             is_own = self._is_default_shard or not self.replaces
         if not is_own:
             source = (
@@ -280,7 +285,8 @@ async def _copying(chunks: AsyncIterator[bytes], file: IO[bytes]) -> AsyncIterat
             await asyncio.to_thread(file.write, chunk)
         yield chunk
     with _as_store_full():
-        await asyncio.to_thread(file.seek, 0)  # also flushes
+        # Rewind the file for reading. Seeking flushes the buffer, so it can also fail on a full disk.
+        await asyncio.to_thread(file.seek, 0)
 
 
 async def _chunks_of(file: IO[bytes]) -> AsyncIterator[bytes]:
@@ -309,7 +315,8 @@ async def _verify(incoming: IncomingFile) -> None:
     context: Sequence[Any] = ()
     async for records in incoming.parts():
         for record in records:
-            # A part that continues a queue or doc set repeats its record. Leave that repetition out of the digest.
+            # If a queue or doc set spans several parts of the file, each part repeats the record that introduces it
+            # (``context``). Add that record to the digest only once.
             if record != context:
                 digest.add(record)
             if record[0] in (snapshot.QUEUE, snapshot.DOC_SET):
@@ -369,7 +376,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_counters(next_serial)
     elif kind == snapshot.TOKEN_BUCKET:
         _, name, *_ = record
-        queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
+        # A rate limit's token bucket is named "QUEUE" or "QUEUE GROUP".
+        queue, _, group = name.partition(" ")
         _check_group(queue, group)
     elif kind in (snapshot.PAUSE, snapshot.PLAN):
         _check_pause_or_plan(record)
@@ -386,15 +394,17 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         names.check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
         _, name, *_ = record
-        key, _, _token_name = name.partition(" ")  # see ``idempotency.record_key``
+        # The stored name is the idempotency key, optionally followed by a space and the token's name.
+        key, _, _token_name = name.partition(" ")
         _check_name(key, "an idempotency key", names.MAX_KEY_BYTES, is_optional=True)
 
 
 def _check_name(name: str, what: str, max_bytes: int, *, is_optional: bool = False) -> None:
-    """Check a name like ``names`` does, but do not demand that it is printable.
+    """Validate an imported name. Unlike ``checks.names``, this accepts some characters that are not printable.
 
-    A store can have other names than this node accepts in requests. The SQL function ``raftq.insert_bytes`` accepts a
-    no-break space, for example, and ``str.isprintable`` accepts more characters in each new version of Python.
+    The check is more lenient because a valid export can contain names that this node refuses in requests. For example,
+    the SQL function ``raftq.insert_bytes`` accepts a no-break space, and ``str.isprintable`` accepts more characters in
+    each new version of Python.
     """
     if not name and not is_optional:
         raise Refusal("invalid", f"{what} cannot be empty")

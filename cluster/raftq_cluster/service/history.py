@@ -29,7 +29,7 @@ from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 MAX_PERIODS: Final = 1_000
-# The most gaps in one response. The newest are kept.
+# A response lists at most this many gaps (periods for which records may be missing). The newest gaps are kept.
 MAX_GAPS: Final = 100
 _EVERYTHING: Final[Grants] = ((EVERYWHERE, permissions.ALL),)
 T = TypeVar("T")
@@ -68,8 +68,8 @@ class HistoryView:
         name = paths.name_of(request.path)
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
-            # If there are no records below the path, search for it as a single queue, because only such a search can
-            # use the index on queues.
+            # If no queue below the path has records, search only the queue that the path itself names. That is faster,
+            # because a search for one queue can use the database index.
             is_single_queue = name and not (yield from search.has_rows([f"{name}/*"]))
             narrowed = replace(request, queue=name) if is_single_queue else request
             page, cursor = yield from search.records(narrowed, readable, now_ms)
@@ -88,7 +88,7 @@ class HistoryView:
     async def workflows(
         self, request: WorkflowsRequest, since: int, before: workflow_list.Position
     ) -> tuple[list[wire.Record], workflow_list.Position | None, list[wire.Gap]]:
-        """Return records with values in JSON, the next position and the gaps; see ``history.workflow_list``."""
+        """Return a page of workflow records, the position of the next page, and the periods with missing records."""
         readable = self._readable(request.workflow, request.path)
         generator = workflow_list.records(
             request, readable, (since, before), self._backend.now_ms()
@@ -106,7 +106,8 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
-        # Pass no patterns, because deletions of records do not affect the statistics.
+        # The second argument names the queues whose pending deletions matter to the read. It is empty because deleting
+        # records does not change the statistics.
         rows, coverage = await self._read(generator, ())
         periods = [
             wire.Period(
@@ -169,7 +170,10 @@ class HistoryView:
     def _readable_of(
         self, request: wire.SearchRequest | wire.StatsRequest | wire.DeleteRequest
     ) -> list[str] | None:
-        """Like :meth:`_readable`, but refuse a path of which the client may read nothing."""
+        """Return the readable queue patterns for a request, as :meth:`_readable` does.
+
+        Raise ``forbidden`` if the request has a path, and the client may read no queue under that path.
+        """
         if request.queue and request.path:
             raise Refusal("invalid", "at most one of queue and path can be given", field="path")
         readable = self._readable(request.queue, request.path)
@@ -311,7 +315,7 @@ def add_periods(periods: Iterable[wire.Period]) -> list[wire.Period]:
 
 
 def _percentile(histogram: Sequence[Sequence[int]], percent: int) -> int | None:
-    """Return the smallest value that at least ``percent`` % of the counts do not exceed; None without counts."""
+    """Return a percentile of a sorted histogram of ``[ms, count]`` pairs, or None if the histogram is empty."""
     counts = list(accumulate(count for _, count in histogram))
     pairs = zip(histogram, counts, strict=True)
     return next((ms for (ms, _), count in pairs if count * 100 >= counts[-1] * percent), None)

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from itertools import chain, count
 from typing import Final
 
-_ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's: no i, l, o, u
+# Crockford's base 32 alphabet, which omits the letters i, l, o and u.
+_ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 _PREFIX_CHARS: Final = 12
 # The length of the random suffix. A client can test 1,000 ids in 15 ms with a dry run, so guessing one of 2**64
 # suffixes takes millions of years.
@@ -33,7 +34,8 @@ def id_source(prefix: str | None = None) -> Callable[[], str]:
 
 
 def _block_of_ids(head: str) -> list[str]:
-    """Return 256 ids, each of ``head``, the counter's last two digits and a random suffix."""
-    # ``hex`` puts a space after every ``_SUFFIX_BYTES`` bytes.
+    """Return 256 ids. Each consists of ``head``, a two-digit hexadecimal counter and a random suffix."""
+    # Get the random bytes for all ids in one call. ``hex`` puts a space after every ``_SUFFIX_BYTES`` bytes, so
+    # ``split`` yields one suffix per id.
     suffixes = os.urandom(len(_LOW_DIGITS) * _SUFFIX_BYTES).hex(" ", _SUFFIX_BYTES).split()
     return [f"{head}{low}{suffix}" for low, suffix in zip(_LOW_DIGITS, suffixes, strict=True)]

@@ -12,15 +12,16 @@ from raftq_cluster.backends.api import MAX_LISTING_BYTES
 class Limits:
     """Limits in bytes or counts. All are inclusive."""
 
-    # These are settings, which ``config.settings`` describes for the manual.
+    # The limits in this first block are configurable. Their descriptions for the manual are in ``config.settings``.
     max_body_bytes: int = body_limit(DEFAULT_VALUE_BYTES)  # size of a request
     max_value_bytes: int = DEFAULT_VALUE_BYTES  # size of one value, result or doc
     max_operations: int = 1_000  # the most inserts, changes, deletes and other parts in one modify
     # With less free disk space, inserts are refused. The remaining space is for finishing the existing tasks.
     min_disk_free_bytes: int = 64 * 2**20
-    max_waiters: int = 10_000  # claims waiting at this node
-    max_connections: int = 4_096  # per listener
-    # Requests a second on one text connection; further requests are delayed. 0 means no limit.
+    max_waiters: int = 10_000  # the most claims that may wait for a task at this node
+    max_connections: int = 4_096  # the most open connections on each listening port
+    # The most requests per second on one connection of the text protocol. Further requests are delayed. 0 means no
+    # limit.
     max_text_rate: int = 0
     # Size of the values, headers and error texts in memory, plus each task's overhead. At this size, inserts are
     # refused.
@@ -29,7 +30,7 @@ class Limits:
     # PostgreSQL, because a node cannot see how full the database's disk is.
     max_database_bytes: int = 0
 
-    # These are not settings. The manual takes their descriptions from the annotations.
+    # The limits below are not configurable. The manual takes their descriptions from the annotations.
     max_envelope_bytes: Annotated[
         int, "a request without its values; a whole request of SQS, EntroQ or TaskQ's HTTP API"
     ] = MAX_ENVELOPE_BYTES

@@ -23,7 +23,8 @@ from raftq_cluster.core.queries import Collectable, Collectables
 _log: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 5.0
-BATCH_SIZE: Final = 200  # tasks and docs deleted by one log entry; takes about 0.3 ms on each node
+# The most tasks and docs that one log entry deletes. Such a batch takes about 0.3 ms on each node.
+BATCH_SIZE: Final = 200
 
 
 class Collector:
@@ -34,11 +35,13 @@ class Collector:
     ) -> None:
         self._backend = backend
         self._sleep = sleep
-        self._query_number = 0  # tells the state machine which of the names to examine next
+        # Counts the queries. The state machine uses the number to examine different queues and namespaces each time.
+        self._query_number = 0
         self.failure = LastingFailure("expired queues cannot be collected")
-        self.tasks = 0  # deleted so far
-        self.docs = 0  # deleted so far
-        self.malformed = 0  # names with ``gc=`` and no valid time, at the last query
+        self.tasks = 0  # the number of tasks deleted so far
+        self.docs = 0  # the number of docs deleted so far
+        # How many queues and namespaces had an invalid time after ``gc=`` in their name, at the last query.
+        self.malformed = 0
         self.sweeps = 0  # sweeps that ended without an error
         self.seconds = 0.0  # how long these sweeps took together
 
@@ -53,7 +56,7 @@ class Collector:
                 self.failure.note_bug(error)
 
     async def sweep(self) -> None:
-        """If this node is the leader, delete batches until one deletes nothing. The next sweep finds what is left."""
+        """Delete expired tasks and docs in batches, until a batch is empty. Only the leader does this."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()
@@ -63,7 +66,8 @@ class Collector:
                 deleted = await self._collect_batch()
                 if not deleted:
                     break
-                await asyncio.sleep(0)  # the memory backend never yields to the event loop
+                # Let other requests run. With the memory backend, the awaits above never yield to the event loop.
+                await asyncio.sleep(0)
         except BackendError as error:
             _log.debug("the collector could not search for expired queues: %s", error.detail)
         else:

@@ -31,7 +31,7 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
         super().__init__(detail)
         self.code = code
         self.detail = detail
-        self.index = index  # log index that the refusal reflects
+        self.index = index  # the log index of the state on which the refusal is based, if known
         self.field = field
         self.limit = limit
         self.limit_name = limit_name
@@ -43,10 +43,11 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
     def add_effect(self, effect: str) -> None:
         """Add to the message that the request may have been partly applied, as ``effect`` describes.
 
-        A transient failure becomes ``outcome_unknown``.
+        A retryable error code is changed to ``outcome_unknown``, because the request may have had an effect.
         """
         self.detail += f"; {effect}: repeat the request"
-        # Keep the code ``store_full``, because a retry cannot succeed until a limit is raised.
+        # ``store_full`` is not changed to ``outcome_unknown``. The client must see the real cause, because a retry
+        # cannot succeed until there is space.
         if CODES[self.code].retryable and self.code != STORE_FULL:
             self.code = "outcome_unknown"
             self.retry_after_ms = None
@@ -120,6 +121,7 @@ def _failed_part(part: Failed) -> FailedPartDocument:
         claimant=part.claimant if is_claimed else UNSET,
         until=part.until if is_claimed else UNSET,
         namespace=namespace or UNSET,
-        # "" is a valid key for a part that names a set. For a part that names a doc by id, it means "unknown".
+        # If the failed part names a doc set, "" is a valid key, so send it. If the part names one doc by id, "" means
+        # that the key is unknown, so omit it.
         key=key if namespace and (key or not part.id) else UNSET,
     )

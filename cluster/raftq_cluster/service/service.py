@@ -1,12 +1,11 @@
 """The class ``Service``, which every server calls.
 
-Its sections submit operations, let claims wait, answer queries, report the node's status, pass administrative requests
-to the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
-coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
+The service submits operations, lets claims wait, answers queries, reports the node's status, passes administrative
+requests to the backend, and refuses new work when the node is full. ``submit`` is the fast path: it takes many
+operations, and reports to a callback. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
-Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as
-the argument ``tenant`` (see ``quotas.tenants``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that
-argument.
+``Service`` checks no permissions. ``AuthorizedService`` wraps it to do that, and passes the name of the client's token
+as the argument ``tenant``, for quotas (see ``quotas.tenants``).
 """
 
 import asyncio
@@ -74,15 +73,19 @@ from raftq_cluster.service.schedules.scheduler import Scheduler
 from raftq_cluster.service.waiters import Waiters
 from raftq_cluster.service.workers import without_outdated
 
-FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
-MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
+# The warning "new tasks are refused" is logged at most once in this interval.
+FULL_LOG_INTERVAL_S: Final = 60.0
+# A query for more task ids than this counts as slow, and must take turns with other slow queries.
+MAX_QUICK_READ_IDS: Final = 16
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
-# Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
+# The timeout of the test write in ``can_commit``. It is ten times what a slow disk needs, but shorter than the 2 s that
+# ``raftq check`` waits for a response.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
 # Warnings are truncated to this length, because they are sent to all other nodes every second.
 MAX_WARNING_CHARS: Final = 1_000
-TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
+# After a successful test write, ``can_commit`` returns True for this long without writing again.
+TEST_WRITE_CACHE_S: Final = 1.0
 _log: Final = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
 
@@ -90,7 +93,8 @@ _Answer = TypeVar("_Answer")
 class ServiceState:
     """The state of a service. With shards, a node's ``Service`` and its ``ShardedService`` share one instance.
 
-    ``submit`` is that of the ``Service``, because the claims that wait here are for this node's own shard.
+    Pass ``Service.submit`` as ``submit``, not the sharded version, because the claims that wait at this node are always
+    for its own shard.
     """
 
     def __init__(
@@ -111,7 +115,7 @@ class ServiceState:
         self.feed: Final = EventFeed(self.quotas.readers, history)
         self.collector: Final = Collector(backend)
         self.uploader: Final = Uploader(self._submit_to_backend)
-        # See ``Service.cluster``.
+        # Functions that return this node's current warnings. ``Service.cluster`` adds their results to the status.
         self.warning_sources: Final[list[Callable[[], Iterable[str]]]] = [
             self.storage.warnings,
             self.waiters.workers.warnings,
@@ -122,7 +126,7 @@ class ServiceState:
         # The directory for large temporary files; None means the system's default.
         self.temporary_folder: Path | None = None
         self.is_stopping = False
-        self.serving_since_ms = 0  # the log time of the start, or of the end of the last outage
+        self.serving_since_ms = 0  # when the node started, or last recovered from an outage
         self.next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
         self.last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
         self.http = ""  # the address of this node's HTTP server
@@ -142,7 +146,8 @@ class Service:
         history: the job history of the same backend; the service stops it. Default: one in memory.
     """
 
-    tenant: str = NO_TOKEN  # clients without a token use this class directly
+    # This class serves clients directly only on a node without tokens, where all clients count as one tenant.
+    tenant: str = NO_TOKEN
     shards: Shards | None = None  # set by the subclass ``ShardedService``
 
     def __init__(
@@ -190,7 +195,7 @@ class Service:
         self._backend.advertise(http, text, self._waiters.workers.statuses, self._own_warnings)
 
     def enable_quotas(self, caps: Mapping[str, Cap]) -> None:
-        """Give each prefix a quota of the storage and of the events, because this node has tokens."""
+        """Turn on the per-prefix quotas for storage and for recent events. Called on nodes that use tokens."""
         self.storage.enable(caps)
         self._feed.window.has_quotas = True
 
@@ -211,7 +216,10 @@ class Service:
         self._backend.on_outage(self._on_outage)
 
     def _on_outage(self, outage: str) -> None:
-        """End all long polls if this node cannot serve, because it would not see what they wait for."""
+        """Handle the start or end of an outage. ``outage`` says why this node cannot serve, or is "" if it can again.
+
+        An outage ends all long polls, because this node would not see the changes that they wait for.
+        """
         if outage:
             _log.warning("this node cannot serve: %s", outage)
             # The outcome is unknown, because the leader may already have given a task to a waiting claim. A retry with
@@ -252,8 +260,8 @@ class Service:
         """Submit operations in order. ``sink(index, outcomes)`` is called exactly once.
 
         Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
-        ``Forget`` also ends the waiting claims that have its idempotency keys. Later calls can overtake a large
-        operation (``backends.uploads``).
+        ``Forget``, which deletes idempotency keys, also ends the waiting claims that use these keys. A large operation
+        is uploaded first (``backends.uploads``), so operations from later calls can be applied before it.
         """
         if self.quotas.waiters.used:  # skip this search if no claim is waiting
             for operation in operations:
@@ -296,7 +304,8 @@ class Service:
     ) -> Callable[..., None]:
         """Claim, and wait up to ``wait_ms`` (1 or more) for a task. Return a function that cancels the wait.
 
-        ``sink`` gets one outcome. With ``only_watches``, a new task is not claimed: the outcome is ``waiters.WOKEN``.
+        The callback ``sink`` is called with one outcome. With ``only_watches``, the wait ends when a task becomes
+        ready, but the task is not claimed. The outcome is then ``waiters.WOKEN``.
         """
         if self.shared.is_stopping or self._feed.outage:
             not_done = (
@@ -317,7 +326,10 @@ class Service:
     async def result_of_wait(
         self, claim: Claim, begin: Callable[[Sink], Callable[[], None]]
     ) -> tuple[int, Outcome]:
-        """Like :meth:`wait_claim`, but ``begin(sink)`` starts the wait, so that the caller can wrap :meth:`claim`."""
+        """Await the log index and outcome of a waiting claim. If the caller is cancelled, release any claimed tasks.
+
+        ``begin(callback)`` must start the claim, and return a function that cancels it.
+        """
         future = asyncio.get_running_loop().create_future()
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
@@ -337,7 +349,7 @@ class Service:
         return result
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
-        """Undo an outcome that its caller will not use; see :meth:`Waiters.give_back`."""
+        """Release the tasks of a claim whose outcome will not reach the client; see :meth:`Waiters.give_back`."""
         self._waiters.give_back(claim, outcome)
 
     def end_waits(self) -> None:
@@ -362,7 +374,8 @@ class Service:
             if not _is_slow(query):
                 return await self._backend.read(query, stale=stale)
             if not stale:
-                # Catch up with the leader first, so that the query does not wait for other nodes during its slot.
+                # Catch up with the leader now, by reading the time. The slow query can then read local state, and does
+                # not spend its turn waiting for other nodes.
                 await self._backend.read(Time())
             async with self.quotas.slow_reads[tenant]:
                 await self.quotas.read_scheduler.wait_for_slot(tenant)
@@ -379,7 +392,7 @@ class Service:
         return ReadResult(answer.index, public[: query.limit])
 
     async def wait_for_slot(self) -> None:
-        """Wait for a slot to do work that blocks the event loop for some milliseconds."""
+        """Wait for a turn to do work that blocks the event loop for some milliseconds."""
         await self.quotas.read_scheduler.wait_for_slot(self.tenant)
 
     def next_change(
@@ -423,7 +436,10 @@ class Service:
         return HistoryView(self.shared.history, self._backend, self.quotas, space)
 
     async def _latest_index(self) -> int:
-        """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""
+        """Return the leader's current log index, which is used to refuse event cursors beyond the end of the log.
+
+        If the leader cannot be reached, return ``sys.maxsize``, so that no cursor is refused.
+        """
         try:
             return (await self.read(Time())).index
         except Refusal:
@@ -495,7 +511,8 @@ class Service:
         now_s = asyncio.get_running_loop().time()
         if now_s - self.shared.last_test_write_s > TEST_WRITE_CACHE_S:
             written = self.run([op.Tick()])
-            # ``asyncio.timeout`` needs an asyncio task, which the node of ``raftq.testing`` does not have.
+            # Use ``wait_any`` instead of ``asyncio.timeout``, which works only inside an asyncio task. The in-process
+            # node of ``raftq.testing`` runs this code outside of any task.
             await wait_any([written], TEST_WRITE_TIMEOUT_S)
             if not written.done():
                 return False
@@ -532,7 +549,9 @@ class Service:
         await self._call_backend(self._backend.change_members(change))
 
     async def verify(self, entry: int) -> Verification:
-        """Compare digests of the states of all nodes. ``entry`` is 0 to start, or the log index of a run to poll.
+        """Compare digests of the states of all nodes.
+
+        Pass 0 as ``entry`` to start a comparison. To poll for its result, pass the log index that the start returned.
 
         Raises:
             Refusal: ``unavailable`` or ``outcome_unknown``.
@@ -546,7 +565,7 @@ class Service:
         )
 
     async def export_prefix(self, prefix: str) -> AsyncIterator[Sequence[Record]]:
-        """Yield the records of a prefix that is fenced for its move to another shard.
+        """Yield the records of a queue prefix that has been closed to writes, so that it can move to another shard.
 
         Raises ``Refusal`` as :meth:`Backend.export` describes.
         """
@@ -616,8 +635,8 @@ class Service:
         )
         async with AsyncExitStack() as stack:
             if replaces:
-                # While copying the file, check only the disk. An import may replace a full store, but the copy must not
-                # take the disk space that the log needs.
+                # While the file is copied to disk, check only the free disk space, which the log needs too. The other
+                # storage limits do not matter yet, because the existing data is about to be deleted.
                 verify = partial(read, check_capacity=self._check_disk)
                 copy = verified_copy(chunks, verify, self.shared.temporary_folder)
                 chunks = await stack.enter_async_context(copy)
@@ -651,7 +670,7 @@ class Service:
         return AbandonReply()
 
     def _check_disk(self) -> None:
-        """Raise the ``Refusal`` ``store_full`` if this node's disk, or one that a write needs, is nearly full."""
+        """Raise ``store_full`` if this node's disk is nearly full, or the disk of a node that is needed to commit."""
         load = self._backend.load()
         if load.disk_free_bytes < self.limits.min_disk_free_bytes or load.disk_room.size_bytes < 0:
             raise refusal_of(store_full("min_disk_free_bytes", self.limits.min_disk_free_bytes))
@@ -683,8 +702,8 @@ class Service:
         max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
         if load.memory_bytes >= max_bytes:
             return "memory"
-        # Apply this node's own limit on idempotency keys. The state machine's limit is the same on all nodes, and too
-        # high for a node with little memory.
+        # Apply this node's own limit on the memory for idempotency keys. The state machine has a limit too, but that
+        # limit is the same on all nodes, and so can be too high for a node with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
             return "keys"
         if load.logical_bytes >= self.limits.database_limit_bytes:
@@ -730,13 +749,14 @@ class Service:
         """
         if load.log_format < NEWEST and (too_new := feature_refusal(operation, load.log_format)):
             return too_new
-        # A full node refuses new work before the state machine sees it. So even the retry of a successful insert gets
-        # this refusal instead of a replay.
+        # A full node refuses new work here, before the state machine looks up the idempotency key. As a side effect,
+        # even the retry of a successful insert is refused, instead of getting its stored result.
         if full is not None and starts_work(operation):
             return full
         operation = self.storage.with_ceilings(operation, limits)
-        # Once half of the disk's reserve is used, check the limits before writing to the log. The other half is needed
-        # to finish the existing tasks.
+        # Normally the state machine checks the limits, but even a refused operation takes space in the log. So once
+        # less than half of ``min_disk_free_bytes`` is free, check the limits here. The remaining space is needed to
+        # finish the existing tasks.
         if load.disk_room.size_bytes < -self.limits.min_disk_free_bytes // 2 and can_grow(
             operation
         ):
@@ -744,7 +764,10 @@ class Service:
         return operation
 
     def _submit_admitted(self, checked: Sequence[Operation | Refused], sink: Sink) -> None:
-        """Submit the results of :meth:`_admit`. Refusals among them are passed to ``sink`` at their positions."""
+        """Submit operations that :meth:`_admit` has checked.
+
+        An item that is a refusal is not submitted. The callback ``sink`` receives the refusal as that item's outcome.
+        """
         admitted = [item for item in checked if not isinstance(item, Refused)]
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:

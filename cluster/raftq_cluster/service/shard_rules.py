@@ -1,8 +1,8 @@
-"""Say in which shards a verb runs, and how their replies become one. Pure.
+"""Define on which shards each kind of request (verb) runs, and how the shards' replies are merged. No I/O.
 
-Every async verb has a rule, ``LOCAL`` or a ``Forward``, which ``shards/verb_router.py`` carries out. The functions that
-merge replies are named after their verbs. They take the fields that they do not mention from the first reply. Each
-queue is in one shard, so most lists are only joined and sorted.
+Every ``AsyncVerb`` has a routing rule, ``LOCAL`` or a ``Forward``, which ``shards/verb_router.py`` applies. Each merge
+function is named after its verb, and copies any field that it does not merge from the first reply. Each queue is in
+exactly one shard, so most lists only need to be concatenated and sorted.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -34,7 +34,10 @@ _SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
 
 
 class Local:
-    """The verb runs on the node that has received it: it is about that node's shard, or is built on other verbs."""
+    """The routing rule for a request that runs on the node that received it.
+
+    Such a request either concerns that node's own shard, or is made of other requests that are routed separately.
+    """
 
 
 LOCAL: Final = Local()
@@ -42,18 +45,18 @@ LOCAL: Final = Local()
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Forward:
-    """The verb runs in the shards that can have its data.
+    """The routing rule for a request that is forwarded to the shards that can have its data.
 
-    That is one shard if the request has a value in the field ``by_queue`` or ``by_id``. Otherwise it is all shards, or
-    those that the request's fields ``exact`` and ``prefix`` select.
+    ``by_queue`` and ``by_id`` are names of request fields. If the request sets such a field, its value selects one
+    shard. Otherwise the request goes to the shards that its fields ``exact`` and ``prefix`` select, or to all shards.
     """
 
     local_with: tuple[str, ...] = ()
-    """If the request sets any of these fields, the verb runs as ``LOCAL`` instead."""
+    """Names of request fields. A request that sets any of them runs on the receiving node, and is not forwarded."""
     by_queue: str = ""
     """The field of the request that names a queue or a namespace."""
     by_path: str = ""
-    """The field of the request that can name an app or a function instead of ``by_queue``."""
+    """The field of the request that holds a path (an app or a function), as an alternative to a queue."""
     with_queue: str = ""
     """The field of the request that names a second queue, which must be in the same shard."""
     by_id: str = ""
@@ -61,11 +64,12 @@ class Forward:
     merge: Merge | None = None
     """Merges the replies of several shards. None for a verb about one item, which only its own shard answers."""
     lists_data: bool = False
-    """Whether the verb lists stored data, so that a prefix that moves meanwhile could make the reply incomplete."""
+    """Whether the verb lists stored data. Such a list can miss queues that move between shards while it is read."""
     reads_history: bool = False
     """Whether the verb reads the job history.
 
-    If so, ``by_queue`` is ignored for a prefix that has moved, because records stay in the shard that wrote them.
+    History records stay in the shard that wrote them. So if a queue has moved to another shard, ``by_queue`` is not
+    used to select a single shard.
     """
     may_be_partial: bool = False
     """Whether the reply may omit unreachable shards.
@@ -95,7 +99,7 @@ workers: Final = _joined("workers", lambda worker: -worker.last_seen_at)
 
 
 def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]:
-    """Join lists of tasks. If the request has named ``ids``, the tasks get that order."""
+    """Concatenate lists of tasks. If ``ids`` is not empty, sort the tasks in the order of ``ids``."""
     if not ids:
         return list(chain(*lists))
     positions = {id_: position for position, id_ in enumerate(ids)}
@@ -105,11 +109,12 @@ def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]
 def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
     """Merge lists of tasks."""
     found = in_order_of(request.id or (), [reply.tasks for reply in replies])
-    is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
-    # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
+    is_paged = bool(request.cursor)  # even the first page has a cursor, namely "0"
+    # Do not truncate a paged result to the limit. The shard's cursor points past all its tasks, so the next page would
+    # skip the dropped tasks.
     limit = None if is_paged else request.limit
-    # At most one reply has a cursor: a request by ids has no pages, and the tasks that wait for one task are all in
-    # that task's shard.
+    # Take the first cursor, because at most one shard returns one. A request by ids has no pages, and the dependents of
+    # a task are all in that task's shard.
     cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=found[:limit], next=cursor)
 
@@ -137,7 +142,7 @@ def settings(_request: Any, replies: Sequence[SettingsReply]) -> SettingsReply:
 
 
 def series(_request: Any, replies: Sequence[SeriesReply]) -> SeriesReply:
-    """Add up each list of the replies, item by item."""
+    """Merge the shards' time series of event counts, by adding up the counts for each time step."""
     lists = {name: [getattr(reply, name) for reply in replies] for name in _SERIES}
     return replace(
         replies[0], **{name: list(map(sum, zip(*lists[name], strict=True))) for name in _SERIES}
@@ -150,7 +155,7 @@ def delete_history(_request: Any, replies: Sequence[DeleteReply]) -> DeleteReply
 
 
 def history_stats(_request: Any, replies: Sequence[StatsReply]) -> StatsReply:
-    """Add up the statistics of equal periods."""
+    """Merge the shards' history statistics, by adding up the periods that begin at the same time."""
     periods = add_periods(chain(*[reply.periods for reply in replies]))
     return replace(
         replies[0], periods=periods, gaps=[gap for reply in replies for gap in reply.gaps]
@@ -160,7 +165,8 @@ def history_stats(_request: Any, replies: Sequence[StatsReply]) -> StatsReply:
 def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> SearchReply:
     """Merge pages of the history, newest first.
 
-    The result ends at the newest ``next`` cursor of any shard, because that shard may have unread records beyond it.
+    Each shard has returned records only back to its ``next`` cursor. So the merged page stops at the newest of these
+    cursors. Beyond that point, some shard's records could be missing.
     """
 
     def order(cursor: str) -> list[int]:
@@ -176,8 +182,8 @@ def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> Se
     records.sort(key=lambda record: order(record.cursor), reverse=True)
     if len(records) > request.limit:
         cursor = records[request.limit - 1].cursor
-    # Keep all records at the cursor, even beyond the limit. Two shards can each have one, and the next page begins
-    # after both.
+    # Records from different shards can have the same cursor. Keep all records at the page's last cursor, even if that
+    # exceeds the limit, because the next page would skip them.
     records = [record for record in records if order(record.cursor) >= order(cursor)]
     gaps = [gap for reply in replies for gap in reply.gaps]
     attempts = sorted(

@@ -1,7 +1,7 @@
-"""The verb ``stream``: a task's output as events with cursors, and the end of its run.
+"""Handle ``stream`` requests, which return a task's output as events, followed by an event for the task's end.
 
-It is built on the verb ``logs``, which finds the shard, checks the permission and waits. A cursor is the position after
-a record, so it is the same on all nodes.
+This is built on the ``logs`` request, which finds the shard, checks the permission and waits for new output. A cursor
+is a position in the task's replicated output log, so it is valid on every node.
 """
 
 from collections.abc import Awaitable, Callable
@@ -29,8 +29,8 @@ async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tupl
     except Refusal as refusal:
         if refusal.code != "task_not_found" or document.after:
             raise
-        # If the task's worker has deleted it on success, report an empty, finished stream. A job with output would have
-        # been kept.
+        # The task may be missing because it has succeeded and was deleted. If its recent events show that, report a
+        # finished stream. The stream is empty, because a job with output would not have been deleted.
         index, recent = await call(service, "task_events", TaskEventsRequest(id=document.id))
         if not recent.events or recent.events[-1].kind != "done" or recent.events[-1].to:
             raise

@@ -118,7 +118,10 @@ class OperationVerb(_Verb):
     """
 
     def is_operation(self, document: Any) -> bool:
-        """Return whether the request is just an operation. Pass any other, such as a dry run, to :func:`call`."""
+        """Return whether a request can be handled with just ``build`` and ``render``.
+
+        If not, as for a dry run, the request must be passed to :func:`call`.
+        """
         return not (getattr(document, "dry_run", False) or (self.run_and_wait and document.wait_ms))
 
 
@@ -143,7 +146,7 @@ Verb: TypeAlias = OperationVerb | CompoundVerb | AsyncVerb
 
 
 def is_forwarded(verb: Verb) -> bool:
-    """Return whether a node may ask another shard to run a verb: as its rule says, or as a dry run."""
+    """Return whether a verb can be forwarded to another shard: it has a ``Forward`` rule, or supports dry runs."""
     if isinstance(verb, AsyncVerb):
         return isinstance(verb.shards, Forward)
     return "dry_run" in verb.request.__struct_fields__
@@ -177,7 +180,8 @@ async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool
 
 
 async def _query(service: ServiceApi, verb: Verb, document: Any) -> Result:
-    service.check_token()  # also updates the permissions that are forwarded to other shards
+    # This also refreshes the token's permissions, which are sent along if the request goes to another shard.
+    service.check_token()
     check_group(getattr(document, "group", "") or "")
     if service.shards is not None:
         return await service.shards.ask(service, verb, document)
@@ -190,7 +194,8 @@ async def _call_by_name(service: ServiceApi, name: str, document: wire.Document)
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest) -> Result:
-    await service.wait_for_slot()  # building a large modification blocks the event loop
+    # Take turns with other slow requests, because building a large modification blocks the event loop.
+    await service.wait_for_slot()
     is_large = has_large_values(document)
     modify = await build(service, requests.modify_of, document, is_large=is_large)
     answer = await service.read(queries.DryRun(modify))
@@ -266,9 +271,11 @@ async def _read_listing(
     if any(wanted) and (document.id or document.key):
         raise Refusal("invalid", "a filter cannot be combined with id or key", field="id")
     if wanted.text:
-        # A text search needs the whole values. That is safe, because the backend limits the size of a page.
+        # A text search needs the complete values, so rebuild the query without ``omit_values`` and ``max_value_bytes``.
+        # Memory stays bounded, because the backend limits the size of a page.
         query = queries.Tasks(query.queue, query.claimant, (), query.limit, False, query.state)
-    # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.
+    # Use a paged query if the request has a cursor, a filter or ``after``. Despite its name, ``after`` is not a cursor:
+    # it is a task id, and selects the tasks that depend on that task.
     if (document.cursor or document.after or any(wanted)) and not document.id:
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after or "", wanted)
         answer = await service.read(page, stale=is_stale)
@@ -328,7 +335,8 @@ async def _task(service: ServiceApi, document: wire.TaskRequest) -> Result:
     query = _one_task(document.id, omit_values=False)._replace(
         max_value_bytes=document.max_value_bytes
     )
-    # A client that gives ``while_in`` waits for the task to leave that queue, so a new value need not wake it.
+    # With ``while_in``, the client waits for the task to leave that queue. So watch only for changes of state, and
+    # ignore changes of the task's value.
     watch: Watch = "state" if document.while_in else "any_change"
     answer = await _long_poll(service, query, document, watch, partial(_is_newer, document))
     row = _only_row(answer, document.id)
@@ -375,7 +383,8 @@ async def _long_poll(
             if is_wanted(answer.value) or left_s <= 0 or is_over:
                 return answer
             await wait_any({change}, left_s)
-            # Remember the timeout, because with a test's clock the timer can fire just before the deadline.
+            # Record that the wait has timed out, instead of relying on ``left_s`` in the next iteration. With a
+            # simulated clock in tests, the timer can fire just before the deadline.
             is_over = not change.done()
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
             # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.
@@ -392,7 +401,10 @@ def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
 
 
 def _has_news(query: queries.Logs, logs: LogsRead | None) -> bool:
-    """Return whether a task is gone or has ended, or the end of a requested log differs from the requested position."""
+    """Return whether a long poll for a task's logs should stop waiting.
+
+    It stops if the task is gone or has ended, or if a requested log does not end at the client's position.
+    """
     if logs is None:
         return True
     pages = ((query.journal, logs.journal), (query.inbox, logs.inbox), (query.stream, logs.stream))
@@ -632,7 +644,7 @@ _ALL: Final[tuple[Verb, ...]] = (
         workflow_actions.render_signal,
         partial(signals.send_and_wait, _call_by_name),
     ),
-    # Built on other verbs, each of which finds its own shard.
+    # These verbs run locally and call other verbs, each of which is routed to the right shard.
     AsyncVerb("fork_workflow", partial(workflow_actions.fork, _call_by_name), LOCAL),
     AsyncVerb("job", _job, LOCAL),
     AsyncVerb("stream", partial(streams.read, _call_by_name), LOCAL),
@@ -648,7 +660,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("schedule", partial(schedules.get_schedule, _call_by_name), LOCAL),
     AsyncVerb("schedules", partial(schedules.list_schedules, _call_by_name), LOCAL),
     AsyncVerb("requeue", partial(actions.requeue, _call_by_name), LOCAL),
-    # Stored data.
+    # Verbs that read or change stored data, and are forwarded to the shards that have it.
     AsyncVerb(
         "delete_tasks",
         partial(bulk.delete_tasks, _call_by_name),
@@ -693,7 +705,8 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("workers", _workers, Forward(merge=rules.workers)),
     AsyncVerb("series", _series, Forward(by_queue="queue", merge=rules.series)),
     AsyncVerb("durations", _durations, Forward(merge=rules.durations)),
-    # Records of the history stay where they were written when their prefix moves, so no queue selects a shard.
+    # The history verbs always go to all shards. When a queue moves to another shard, its earlier history records stay
+    # in the old shard.
     AsyncVerb("search_history", _search_history, Forward(merge=rules.search_history)),
     AsyncVerb("history_stats", _history_stats, Forward(merge=rules.history_stats)),
     AsyncVerb("delete_history", _delete_history, Forward(merge=rules.delete_history, writes=True)),

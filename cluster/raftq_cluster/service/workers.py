@@ -22,19 +22,24 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.service.lru import Lru
 
-# The most workers that a node tracks. This exceeds the default ``max_connections``.
+# The most workers that a node tracks. It is above the default ``max_connections``, so that all connected workers
+# normally fit.
 MAX_WORKERS: Final = 5_000
-MAX_ENDED: Final = 1_000  # ended workers in the list, of all nodes together
+# The most ended workers that a node lists, including those that it has learned of from other nodes.
+MAX_ENDED: Final = 1_000
 # A worker whose claims name more queues than this counts as several workers towards ``MAX_WORKERS``.
 _NAMES_PER_WORKER: Final = 200
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
-MAX_CLAIMS: Final = 8  # claims remembered for each worker; a Celery worker has several at once
-# The most queue names in the list of workers, which is sent to the other nodes every second. Equal sets of queues count
-# once.
+# The most recent claims that are remembered for each worker. One is not enough, because a Celery worker has several
+# claims waiting at once.
+MAX_CLAIMS: Final = 8
+# The most queue names that the list of workers may contain. It is limited because the list is sent to the other nodes
+# every second. If several workers poll the same set of queues, these names count only once.
 MAX_NAMES: Final = 5_000
-# How long the node warns that its list of workers is incomplete. An omitted worker claims again within this time.
+# After a running worker was dropped from the list, the node warns for this long. That worker claims again within this
+# time, which renews the warning if the list is still too long.
 WARNING_MS: Final = 60_000
 
 
@@ -45,7 +50,7 @@ class Wait:
 
     def __init__(self, queues: tuple[str, ...], *, is_busy: bool) -> None:
         self.queues = queues
-        self.is_busy = is_busy  # the claim asks for 0 tasks
+        self.is_busy = is_busy  # a busy worker claims 0 tasks, only to show that it is alive
         self.closed_ms: int | None = None  # None while the wait is open
 
 
@@ -61,7 +66,10 @@ class _Worker:
 
 
 class Workers:
-    """The workers of this node. ``now_ms`` returns the log time, and ``remote_workers`` those of other nodes."""
+    """Tracks the workers that poll this node.
+
+    ``now_ms`` returns the log time. ``remote_workers`` returns the workers that other nodes have reported.
+    """
 
     def __init__(
         self, now_ms: Callable[[], int], remote_workers: Callable[[], Iterable[WorkerStatus]]
@@ -70,16 +78,19 @@ class Workers:
         self._remote_workers = remote_workers
         # The workers, by tenant and name.
         self._known = Lru[tuple[str, str], _Worker](MAX_WORKERS * _NAMES_PER_WORKER)
-        self._since_elsewhere: dict[str, int] = {}  # cached start times that other nodes report
-        self._refreshed_ms = 0  # when that cache was refreshed
+        # A cache of when other nodes first saw each worker, by the worker's name.
+        self._since_elsewhere: dict[str, int] = {}
+        self._refreshed_ms = 0  # when ``_since_elsewhere`` was last rebuilt
         self._incomplete_until_ms = 0
 
     def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool, tenant: str) -> Wait:
         """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
 
-        The new wait replaces an earlier one for the same queues, even an open one, which may be left over from a dead
-        connection. A claim for 0 tasks and a real claim do not replace each other, so both must close to end the
-        worker.
+        The new wait replaces the worker's earlier wait for the same queues. That holds even if the earlier wait is
+        still open, because it may be left over from a dead connection.
+
+        A busy worker's keep-alive claim (``is_busy``) and a real claim are tracked separately. The worker counts as
+        ended only when both have closed.
         """
         worker = self._known.entries.get((tenant, name))
         if worker is None or worker.ended_ms:
@@ -97,10 +108,10 @@ class Workers:
         """Return when a worker was first seen. A process keeps that time when it reconnects, also to another node."""
         now_ms = self._now_ms()
         if not is_process(name):
-            # The name does not identify a process, so an earlier worker with this name may have been a different
-            # process.
+            # This name is not unique to one process, so an earlier worker with the same name may be unrelated. Treat
+            # the worker as new.
             return now_ms
-        # Use a cache, because thousands of workers can connect at once.
+        # Scan the other nodes' workers at most once per interval, because thousands of workers can connect at once.
         if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:
             self._refreshed_ms = now_ms
             self._since_elsewhere = {status.name: status.since for status in self._remote_workers()}
@@ -137,7 +148,7 @@ class Workers:
         return list(listed)
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning if running workers were recently left out."""
+        """Yield a warning if running workers were recently dropped from the list of workers, because it was full."""
         if self._now_ms() < self._incomplete_until_ms:
             yield f"the list of workers is incomplete: a node lists {MAX_WORKERS} workers and {MAX_NAMES} queues"
 

@@ -1,7 +1,7 @@
 """Look up the permissions of a token, and return the service restricted to these permissions.
 
-Without a tokens file, every client gets the service itself. With one, an invalid token is refused, and a client that
-sends none gets an object that refuses everything (:class:`Unauthenticated`).
+Without a tokens file, every client gets the unrestricted service. With a tokens file, an invalid token is refused, and
+a client that sends no token gets an object that refuses every request (:class:`Unauthenticated`).
 """
 
 from collections.abc import Callable, Iterator
@@ -71,7 +71,8 @@ class Authenticator:
         self._tokens = tokens
         self._restricted = restricted
         self._waits = AuthorizedWaits(service, tokens)
-        self._sessions: dict[str, TokenSession] = {}  # a cache, by the hash of the token
+        # A cache of sessions, keyed by the hash of their token.
+        self._sessions: dict[str, TokenSession] = {}
         if tokens is not None:
             tokens.signed.requires_grant = restricted is AuthorizedService
             service.enable_quotas(tokens.caps)
@@ -156,8 +157,8 @@ class Authenticator:
         principal = self._tokens.find(digest)
         if principal is None:
             return TOKEN_REMOVED
-        # With a policy agent, the permission may come from the agent, so ``PolicyService`` rechecks its own waiting
-        # claims.
+        # On a node with a policy agent, a claim may be allowed by the agent instead of by the token's own grants. So do
+        # not refuse the claim here. ``PolicyService`` rechecks its waiting claims itself.
         has_agent = self._restricted is not AuthorizedService
         return None if has_agent else permission_refusal(principal.grants, claim)
 

@@ -57,10 +57,12 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
 
-WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
-# The most permissions about which the agent is asked one by one (step 3 above), because each costs a query. If more are
-# missing, none is granted. A listing is then refused. A read by id uses only the token's own permissions instead,
-# because a refusal would reveal hidden tasks.
+# While a claim waits for a task, the policy agent is asked at this interval whether the claim is still allowed.
+WAIT_MS: Final = 30_000
+# If the agent refuses a set of permissions, it is asked about each one alone (step 3 in the module docstring). Each
+# question costs a query, so a set larger than this limit is not split, and none of it is granted. A listing is then
+# refused. A read by id instead continues with the token's own permissions, because a refusal would reveal that hidden
+# tasks exist.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -93,12 +95,14 @@ class PolicyService(AuthorizedService):
         self._agent = agent
         self._submit_lock = asyncio.Lock()  # keeps operations in the order of their submission
         self._tasks: set[asyncio.Task[None]] = set()
-        # The service with the permissions of the last ``read``, which ``workers`` uses.
+        # A service that has the permissions with which the latest ``read`` ran. ``workers`` reuses these permissions,
+        # because it cannot await the agent.
         self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations from an asyncio task, because the agent's decision must be awaited."""
-        if self.tenant.startswith(op.UNLIMITED):  # the token lacks no permission
+        # A token with this prefix has all permissions, so the agent need not be asked.
+        if self.tenant.startswith(op.UNLIMITED):
             super().submit(operations, sink)
         else:
             self._start_task(self._submit(operations, sink))
@@ -120,7 +124,8 @@ class PolicyService(AuthorizedService):
 
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
         if set(map(_caller_of, operations)) - {"", _caller_of(operations[-1])}:
-            # The operations have different claimants. ``submit`` asks the agent about each operation separately.
+            # The operations have different claimants, but one query to the agent can name only one claimant. So use
+            # ``submit``, which asks the agent about each operation separately.
             return await submitted(self.submit, operations)
         service = await self._service_for(*operations)
         return await service.run(operations)
@@ -152,7 +157,7 @@ class PolicyService(AuthorizedService):
         if await super().allows(wanted, queue):
             return True
         for permission in NAMES:
-            # The agent never grants ``admin``.
+            # Do not ask about ``admin``, because only the token itself can give that permission.
             if permission & wanted & ~ADMIN and await self._ask_agent(
                 "", [Requirement(permission, queue)]
             ):
@@ -197,14 +202,14 @@ class PolicyService(AuthorizedService):
         )
 
     async def _service_for(self, *requests: Operation | ReadRequest) -> AuthorizedService:
-        """Return a service with the token's permissions, plus those of :meth:`_granted_for`."""
+        """Return a service with the token's own permissions, plus those that the agent grants for these requests."""
         return self._service_with(await self._granted_for(*requests))
 
     async def _granted_for(self, *requests: Operation | ReadRequest) -> Grants:
         """Return the permissions that the token lacks for these requests, and that the agent grants.
 
-        The agent is told one claimant, that of the last request. So pass several requests only if the others have no
-        claimant, as in ``[Forget, operation]`` from ``dialects/entroq/retries``.
+        Only the claimant of the last request is sent to the agent. So if you pass several requests, the earlier ones
+        must not have a different claimant.
 
         Raises:
             Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
@@ -232,8 +237,9 @@ class PolicyService(AuthorizedService):
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted: list[Grant] = []
-        # Ask separately about the permissions that the request only might need. Leave out the required permissions, so
-        # that this second query cannot grant what the agent has refused in the first.
+        # The agent gets two queries: one for the required permissions, and one for those that the request only might
+        # need (``further``). The second query leaves out the required permissions, so that it cannot grant what the
+        # first has refused.
         further = _missing(possible, [*self._grants, *_grants_of(requirements)])
         for missing in filter(None, (_missing(requirements, self._grants), further)):
             granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)
@@ -245,8 +251,9 @@ class PolicyService(AuthorizedService):
     ) -> set[Requirement]:
         """Return the permissions that the token lacks to send the signals (``posts``) of a request.
 
-        A signal is allowed by ``signal`` on its name, by ``change`` on the queue, or by ``signal`` on the queue. Return
-        the first of these that the agent grants, or the last if it grants none.
+        Any of three permissions allows a signal: ``signal`` on the signal's name, ``change`` on the queue, or
+        ``signal`` on the queue. For each queue, choose the first of the three that the agent grants. If the agent
+        grants none, choose ``signal`` on the queue.
         """
         names = defaultdict[str, set[str]](set)
         for post in op.more_of(request).posts if isinstance(request, op.Modify) else ():
@@ -274,16 +281,17 @@ class PolicyService(AuthorizedService):
         if len(missing) <= MAX_SEPARATE_CHECKS:
             return await self._permissions_granted_alone(claimant, missing)
         if is_listing:
-            # Without the grants, the client would take a shortened list for a complete one.
+            # Refuse the listing. Otherwise it would silently omit the queues that were not checked, and the client
+            # would believe that the list is complete.
             raise Refusal("forbidden", _LISTING_TOO_WIDE)
         return ()
 
     async def _permissions_granted_alone(
         self, claimant: str, missing: Sequence[Requirement]
     ) -> Grants:
-        """Ask about each of the permissions that the agent has refused together, and grant those that it allows."""
-        # Also ask about reading, because an error may give details only about queues that the client may read. The
-        # request does not need these extra permissions, so they are no part of the combination that is checked below.
+        """Ask the agent about each permission alone, after it has refused the whole set. Return the allowed ones."""
+        # Also ask for ``read`` on each queue, because an error message gives details only about queues that the client
+        # may read. The request itself does not need ``reads``, so ``combination`` below does not include them.
         reads = [requirement._replace(permission=READ) for requirement in missing]
         asked = {*missing, *reads}
         allowed = [
@@ -340,7 +348,8 @@ def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterato
     docs = op.docs_of(request)
     for parts in (docs.inserts, docs.changes, docs.deletes):
         yield from (Requirement(CLAIM, part.namespace, is_namespace=True) for part in parts)
-    # With ``read`` or ``claim``, the response may include the contents of the changed tasks and docs.
+    # Also ask for ``read`` and ``claim``. The response includes the contents of a changed task or doc only if the
+    # client has one of these permissions.
     for permission in (READ, CLAIM):
         yield from (
             Requirement(permission, doc.namespace, is_namespace=True) for doc in docs.changes
@@ -351,9 +360,10 @@ def _possible_requirements(request: Any, rows: Mapping[str, TaskRow]) -> Iterato
 
 
 def _with_moves(request: Any, rows: Mapping[str, TaskRow]) -> Any:
-    """Return a copy of a request for the permission check, with the move that each job completion may turn into.
+    """Return a copy of a request in which each job completion is also listed as a move to another queue.
 
-    The completions stay in the request too, because they need the permission ``change``.
+    Completing a job can move its task, so the permissions for that move must be checked too. The completions stay in
+    the copy, because they need the permission ``change``.
     """
     if not isinstance(request, op.Modify):
         return request
@@ -410,7 +420,8 @@ def _tasks_in(request: Any) -> Sequence[str]:
 
 def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
-    if hasattr(request, "header") and (effects := EFFECTS.get(request.kind)):  # an operation
+    # Only operations have a header. Queries are handled below.
+    if hasattr(request, "header") and (effects := EFFECTS.get(request.kind)):
         yield from (Requirement(*need) for need in effects.needs(request, ()) if need[0] != ADMIN)
     match request:
         case op.Modify():
@@ -427,8 +438,8 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
     required = required_permissions(request, lambda id_: queues.get(id_, ""))
     for _id, permission, queue, _is_source in required:
         yield Requirement(permission, queue)
-    # Ask for ``change`` whenever an insert could replace a task with the same key. Only the state machine knows whether
-    # it does, and then requires this permission.
+    # Ask for ``change`` whenever an insert could replace an existing task with the same key. Such a replacement needs
+    # ``change``, and only the state machine knows whether it will happen.
     for insert in request.inserts:
         if op.InsertOptions(*insert.options).key_rule in op.REPLACING_RULES:
             yield Requirement(CHANGE, insert.queue)
@@ -439,15 +450,17 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Tasks(queue="") | queries.Logs():
             yield from (Requirement(READ, queue) for queue in queues.values())
         case queries.Tasks(key=key) if key:
-            # The latest task with this key may be in the dead-letter queue or the done queue.
+            # A lookup by key also needs ``read`` on the dead-letter queue and the done queue, because the latest task
+            # with the key may be there.
             yield from (Requirement(READ, queue) for queue in queues_of(query.queue))
         case queries.Tasks() | queries.Groups() | queries.QueueSettings() | queries.Statuses():
             yield Requirement(READ, query.queue)
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
-            # The prefix "/shop" needs "/shop*", which a policy for "/shop/" refuses because it matches "/shopping". So
-            # ask for "/shop/*" too: step 3 can grant it alone, and the listing then has the queues below "/shop/".
+            # Listing the prefix "/shop" needs ``read`` on "/shop*". A policy that allows only "/shop/" refuses that,
+            # because it also matches "/shopping". So ask for "/shop/*" too. The agent can grant that pattern alone, and
+            # the listing then shows the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             patterns += [name for name in query.names if not name.endswith("*")]

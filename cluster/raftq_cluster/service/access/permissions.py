@@ -1,9 +1,11 @@
 """Authorize an operation: refuse it, or rewrite it for the log in the name of its token. Pure.
 
-``effects`` says what each operation needs. The queues and namespaces that it names are checked here. But only the
-state machine knows the queue of an existing task, and what else a write would cause. So the header carries the token's
-permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
-behind therefore cannot be used to evade the check.
+``checks.effects`` says which permissions each operation needs. This module checks them for the queues and namespaces
+that the operation names.
+
+Only the state machine knows which queue an existing task is in, and what else a write would cause. So the operation's
+header carries the token's permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks the
+rest. A client therefore cannot evade the check by using a node whose state is out of date.
 """
 
 from functools import lru_cache
@@ -22,10 +24,12 @@ from raftq_cluster.core.positions import KIND
 from raftq_cluster.core.wide_claims import CACHED_CLAIMS, MAX_NARROW_QUEUES
 from raftq_cluster.service.checks.effects import EFFECTS
 
-_FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
+# The length of a request's fingerprint (a hash of its content). ``protocol.requests`` uses the same length.
+_FINGERPRINT_BYTES: Final = 8
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")
-# The operations that usually need no header with the token's name. They are frequent, and store nothing under that name
-# unless they have an idempotency key.
+# These kinds of operation are frequent, so they normally go into the log without a header that names the token. They
+# get that header only if they already have a header, such as for an idempotency key, or if the state machine must check
+# a permission.
 _UNSIGNED: Final = frozenset({op.CLAIM, dialect.SETTLE})
 
 
@@ -34,7 +38,8 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of permissions
-    tenant: str  # ``tenant_of`` the token, for ``RequestHeader.token``
+    # The token's name and issuer, as :func:`tenant_of` returns them. It is written to ``RequestHeader.token``.
+    tenant: str
 
 
 def tenant_of(principal: Principal) -> str:
@@ -72,7 +77,7 @@ def _refusal(grants: Grants, operation: Any) -> Refused | None:
 
 
 def authorize(caller: Caller, operation: Any) -> Operation | Refused:
-    """Return an operation of a client ready for the log, or a refusal."""
+    """Check a client's permissions for an operation. Return the operation as it goes into the log, or a refusal."""
     refused = refusal(caller.grants, operation)
     if refused is not None:
         return refused
@@ -106,8 +111,11 @@ def _has_everywhere(grants: Grants, wanted: int) -> bool:
 def _signed(caller: Caller, operation: Any, needed: int) -> Operation:
     """Return an operation whose header names the token.
 
-    The header also gets the token's permissions, unless it has those in the bit mask ``needed`` everywhere. The
-    fingerprint is bound to the token, so that another token cannot use the idempotency key to get a replay.
+    ``needed`` is a bit mask of the permissions that the state machine may have to check. The token's grants are copied
+    into the header for that check, unless the token has these permissions on all queues.
+
+    The token's name is also hashed into the request's fingerprint. So another token cannot get this request's stored
+    result by sending the same idempotency key.
     """
     key, fingerprint, _, _, by, is_scheduler, _ = op.header_of(operation)
     # Leave the special fingerprint ``DEDUPLICATE`` unchanged, because the state machine must recognize it.

@@ -1,9 +1,11 @@
 """Say for each operation of a client which permissions it needs, and which quotas it is charged to. Pure.
 
-``EFFECTS`` is the only such table. Tokens (``access.permissions``), policy agents (``access.opa``) and storage quotas
-(``quotas.storage``) all read it, whichever protocol has built the operation. An operation that it lacks is refused, and
-an entry has no defaults, so a new operation cannot omit a check. The two teams of ``scripts/swarm`` compare each entry
-with what its operation does to the state.
+``EFFECTS`` is the only such table. The checks for tokens (``access.permissions``), policy agents (``access.opa``) and
+storage quotas (``quotas.storage``) all read it.
+
+A new kind of operation cannot skip a check by accident: it is refused until it has an entry, and an entry's fields have
+no defaults. The randomized tests in ``scripts/swarm`` compare each entry with what the operation really does to the
+state.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -27,7 +29,10 @@ from raftq_cluster.service.checks.paths import patterns_of, permitted
 from raftq_cluster.service.checks.worker_data import protected_queues
 
 Need: TypeAlias = tuple[int, str, bool]
-"""A permission, the name on which it is needed, and whether that is a namespace. ``ADMIN`` is needed on a pattern."""
+"""A required permission, as ``(permission, name, is_namespace)``.
+
+``name`` is a queue or a namespace. For the permission ``ADMIN``, it is a queue pattern.
+"""
 
 
 class Effects(NamedTuple):
@@ -77,7 +82,8 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
 def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
     needed = ALL if modify.more else 0
     for insert in modify.inserts:
-        if insert.options:  # the insert may wait for another task, or replace a task
+        # With options, an insert can wait for or replace an existing task, so it may need any permission.
+        if insert.options:
             needed = ALL
     if modify.changes:  # a change may move its task, or make it wait for another task
         needed |= CHANGE | DELETE | INSERT | READ
@@ -100,8 +106,8 @@ def _settle_needs(settle: dialect.Settle, _grants: Grants) -> Iterable[Need]:
 def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
     """Return ``CHANGE`` if the state machine may have to check that permission for an ack or nack; otherwise 0.
 
-    An ack can report a child's outcome to its workflow, and a nack can reschedule a task. Most workers have the
-    permission on the queue, and need no further check.
+    ``CHANGE`` is needed if an ack reports a child's outcome to its parent workflow, or if a nack reschedules a task. If
+    the token already has ``CHANGE`` on the queue, as most workers do, the state machine has nothing to check.
     """
     return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
 
@@ -109,14 +115,15 @@ def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
 def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> Iterator[Need]:
     """Yield the ``admin`` permission that is needed to pause or configure a group.
 
-    For a path, it is enough to have it on some of the path's queues. The state machine skips the other queues.
+    If the request names a path (a tree of queues), ``admin`` on some queues of that tree is enough. The state machine
+    skips the other queues.
     """
     if not (change.is_path and permitted(patterns_of(change.queue), grants, ADMIN)):
         yield ADMIN, change.queue, False
 
 
-# The effects of pausing or configuring a group. No storage quota applies, because ``core.tables.plans`` and ``pauses``
-# have their own limits for each prefix.
+# The effects of pausing or configuring a group. These operations are not charged to a storage quota, because the tables
+# that store them (``core.tables.plans`` and ``pauses``) limit their own size.
 _OF_GROUP: Final = Effects(
     needs=_group_needs,
     may_need=lambda change, _: ADMIN if change.is_path else 0,
@@ -156,8 +163,8 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_data=op.can_grow,
         stores_keys=_never,
     ),
-    # Settings need no storage quota here, because the state machine itself limits each prefix's share of them
-    # (``core.handlers.ceilings``).
+    # Queue settings are not charged to a storage quota here. The state machine itself limits how many settings each
+    # queue prefix may store (``core.handlers.ceilings``).
     op.CONFIGURE: Effects(
         needs=lambda configure, _: [(ADMIN, configure.pattern, False)],
         may_need=lambda _configure, _: 0,

@@ -46,7 +46,9 @@ def check_ids(ids: list[str], path: str) -> None:
     for position, id_ in enumerate(ids):
         try:
             check_id(id_)
-        except Refusal:  # raise again with the location, which is too slow to build for every id
+        # Repeat the failed check, so that its error names the id's position in the list. Formatting that position for
+        # every valid id would be too slow.
+        except Refusal:
             check_id(id_, f"{path}[{position}].id")
 
 
@@ -64,7 +66,10 @@ def check_task_key(key: str, field: str = "key") -> None:
 
 
 def check_key_prefix(prefix: str) -> None:
-    """Refuse a ``key_prefix`` as ``invalid`` if it is longer than the part of a long key that is stored."""
+    """Refuse a ``key_prefix`` filter as ``invalid`` if it is too long to match.
+
+    Only the beginning of a long key is stored, so a longer prefix cannot be compared with it.
+    """
     if error := key_prefix_error(prefix):
         raise Refusal("invalid", error, field="key_prefix")
 
@@ -94,7 +99,8 @@ def check_doc_key(key: str, field: str = "key") -> None:
 def _check(name: str, what: str, field: str, max_bytes: int, limit_name: str) -> None:
     if not name:
         raise Refusal("invalid", f"{what} cannot be empty", field=field)
-    if not name.isprintable() or " " in name:  # a printable string can always be encoded as UTF-8
+    # This also rejects lone surrogates, so ``name.encode()`` below cannot fail.
+    if not name.isprintable() or " " in name:
         raise Refusal("invalid", f"{what} has a space or a control character", field=field)
     size = len(name) if name.isascii() else len(name.encode())
     if size > max_bytes:

@@ -18,7 +18,10 @@ from raftq_cluster.service.refusals import Refusal
 
 
 def name_of(path: str | UnsetType) -> str:
-    """Return the queue that a path itself names; "" for the root. Raises ``Refusal`` for a prefix such as ``/sh*``."""
+    """Return a path without its trailing "/" or "/*", which is a queue name; "" for the root.
+
+    Raises ``Refusal`` if the path ends in a partial segment, such as ``/sh*``.
+    """
     if (name := path_name(path or "")).endswith("*"):
         detail = "a path selects whole segments, so * can only follow its last slash, as in /shop/*"
         raise Refusal("invalid", detail, field="path")
@@ -26,7 +29,10 @@ def name_of(path: str | UnsetType) -> str:
 
 
 def patterns_of(path: str | UnsetType) -> list[str]:
-    """Return the patterns of the queues at and below a path; none without a path. Raises as :func:`name_of`."""
+    """Return the patterns that match the queues at and below a path, such as ``["/shop", "/shop/*"]``.
+
+    Return [] if no path is given. Raises the same errors as :func:`name_of`.
+    """
     name = name_of(path)
     return [pattern for pattern in (name, f"{name}/*") if pattern] if path else []
 

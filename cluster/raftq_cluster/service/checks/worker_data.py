@@ -51,6 +51,7 @@ def _has_fields(header: Value | None) -> bool:
     try:
         fields = msgspec.json.decode(loaded(header), type=RawHeader)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        # Assume that an unreadable header has such fields, because a client's parser may accept it.
+        # Treat an unreadable header as if it had fields that are reserved for workers, because a client's JSON parser
+        # may be able to read it.
         return True
     return any(getattr(fields, name) for name in WORKER_FIELDS)

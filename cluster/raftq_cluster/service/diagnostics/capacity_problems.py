@@ -1,7 +1,8 @@
 """Report memory and disks that are filling up: how full they are, what takes the space, and how to free it.
 
-A resource is a warning from ``WARNING_PERCENT`` on, and critical while new tasks are refused for it. A disk's
-percentage is of the space that tasks can use, so other files on it do not count until they leave no room.
+A resource is reported as a warning once it is ``WARNING_PERCENT`` full, and as critical while the lack of it causes new
+tasks to be refused. For a disk, 100 % is the space that the node uses plus the space that is still free for tasks, not
+the size of the whole disk.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +26,7 @@ _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 class _Limit(NamedTuple):
     """A node's setting that limits the size of the tasks."""
 
-    resource: str  # as in ``Capacity.lacks``
+    resource: str  # "memory" or "database"
     flag: str
     used_bytes: int
     max_bytes: int
@@ -97,7 +98,7 @@ def _filling_disks(status: Status) -> list[MemberStatus]:
 
 
 def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iterator[Problem]:
-    """Report each disk that is filling up, or one problem for all if new tasks are refused."""
+    """Report each disk that is filling up. If new tasks are already refused, report one combined problem instead."""
     filling = _filling_disks(status)
     if status.capacity.lacks == "disk":
         full = [member for member in filling if member.is_full]
@@ -136,7 +137,7 @@ def _since(member: MemberStatus, now_ms: int) -> int:
 
 
 def _named(uses: Sequence[SpaceUse]) -> str:
-    """Return a sentence about the largest queues and namespaces, and a space; "" if there are none."""
+    """Return a sentence that lists the largest queues and namespaces, with a trailing space; "" without ``uses``."""
     named = [
         f"{use.name} ({_size(use.size_bytes)} in {use.items} {'doc' if use.has_docs else 'task'}"
         f"{'s' * (use.items != 1)})"

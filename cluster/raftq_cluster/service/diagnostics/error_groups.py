@@ -1,9 +1,11 @@
 """Group the errors that one line of code has raised, so that each bug is one problem. For ``task_problems``.
 
-The index of failures tells errors apart by their message, with its variable parts masked. If the masking misses a part,
-such as a name, one bug appears as many errors. The line of code comes from the Python traceback of an error's newest
-task. A step that will be retried has no traceback, so its name and the type of its error stand for the line. Any other
-error without a traceback is a group of its own.
+The index of failures distinguishes errors by their message, with variable parts masked. If the masking misses a part,
+such as a name, one bug appears as many errors. So this module groups them by the line of code in the Python traceback
+of each error's newest task.
+
+A workflow step that will be retried has no traceback, so its errors are grouped by step name and exception type. Any
+other error without a traceback forms its own group.
 """
 
 import re
@@ -29,15 +31,15 @@ class ErrorGroup(NamedTuple):
     # The text that all these errors contain, such as 'shop.py", line 12,' or 'charge: OSError:'.
     frame: str
     line: str  # the first line of an example error, taken from the newest task of ``failures[0]``
-    reason_code: str  # the reason code of the same task
+    reason_code: str  # the reason code of the task from which ``line`` is taken
 
     @property
     def error(self) -> str:
-        """The short form of the error, or "" if there are several."""
+        """The group's error message with its variable parts masked, or "" if the group has several errors."""
         return self.failures[0].error if len(self.failures) == 1 else ""
 
     def text(self) -> str:
-        """Return the newest error, with nothing masked, and how many others there are."""
+        """Return the example error line, followed by the number of errors in the group if there are several."""
         text = self.line
         if len(self.failures) == 1:
             return text or "Their error has no message."
@@ -47,7 +49,7 @@ class ErrorGroup(NamedTuple):
         return f"{text} (one of {len(self.failures)} errors that were raised at {place})"
 
     def selector(self) -> str:
-        """Return the option with which a command selects the tasks."""
+        """Return the command-line option that selects this group's tasks, for example in ``raftq requeue``."""
         if len(self.failures) > 1:
             return f"--err {quoted(self.frame)}"
         return f"--error {quoted(self.error)}" if self.error else "--all"
@@ -94,7 +96,7 @@ def _raising_frame(err: str) -> tuple[str, str]:
 
 
 def _type_of(task: TaskRow) -> tuple[str, ...]:
-    """Return the type of a task's error. In a workflow, the name of a step can precede it."""
+    """Return the exception type from a task's error text. If a workflow step's name precedes it, return both."""
     parts = task.err.partition("\n")[0].split(": ", 2)
     has_step = task.kind == WORKFLOW and not parts[0].rpartition(".")[2][:1].isupper()
     return tuple(parts[: 1 + has_step])

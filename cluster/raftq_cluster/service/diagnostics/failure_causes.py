@@ -1,11 +1,13 @@
 """Explain one error: what its tasks have in common.
 
 A *trait* is something that tasks can share: a field of their value, their group, or the worker, host or release that
-ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue: the
-successful ones in the job history, or else those without an error. If there are no other tasks,
- or the caller may not read them, it is enough that half of the failed tasks have the trait.
+ran them. A trait is reported if at least half of the failed tasks have it, and other tasks of the queue have it
+significantly less often.
 
-Only a sample of tasks and events is examined, so this takes as long for a million tasks as for a hundred.
+These other tasks are the successful tasks in the job history. If the history has none, they are the queued tasks
+without an error. If the caller can read no other tasks at all, the comparison is skipped.
+
+Only a sample of tasks and events is examined, so the cost does not grow with the number of tasks.
 """
 
 import json
@@ -29,12 +31,15 @@ from raftq_cluster.core.queries import OneFailure, Tasks
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
 
-MAX_OTHERS: Final = 50  # sample size of the tasks without an error, for comparison
+# How many tasks without an error are sampled, to compare them with the failed tasks.
+MAX_OTHERS: Final = 50
 # Sample size of the completed tasks, whose workers are compared with the workers of the failed tasks.
 MAX_DONE: Final = 200
 MAX_VALUE_BYTES: Final = 16 * 1024  # a task with a larger value is skipped
-MAX_FIELDS: Final = 100  # fields of a value that are examined
-MAX_TEXT: Final = 200  # a field with more characters is not a trait
+# Only this many fields of a task's JSON value are examined.
+MAX_FIELDS: Final = 100
+# A field of a task's value is ignored if its text has more characters than this.
+MAX_TEXT: Final = 200
 MAX_TRAITS: Final = 5
 MIN_TASKS: Final = 3  # with fewer failed tasks, no trait is reported
 MIN_SHARED: Final = 0.5  # a trait is reported only if this fraction of failed tasks has it
@@ -69,7 +74,8 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     if failure is None:
         why = f"no task of {request.queue} has failed with this error"
         raise Refusal("task_not_found", why, index=answer.index)
-    # ``queue`` is where the tasks are now, and ``origin`` where they failed. Retried tasks have not moved.
+    # ``failure.queue`` is where the tasks are now, and ``failure.origin`` is where they failed. Tasks that will be
+    # retried have not moved, so both are the same queue.
     if request.retried:
         failure = failure._replace(origin=failure.queue)
     # Use the sample instead of the newest tasks, which could be alike merely because they were enqueued together.
@@ -95,7 +101,10 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 def failure_documents(
     service: ServiceApi, failures: Sequence[Failure], *, retried: bool
 ) -> list[diagnosis.Failure]:
-    """Return the response documents for some errors. Their ``first`` agrees with ``since`` in the list of problems."""
+    """Convert ``Failure`` rows to response documents.
+
+    A document's ``first`` is when the error began. It is the same time that the list of problems shows as ``since``.
+    """
     documents = [convert(failure._asdict(), diagnosis.Failure) for failure in failures]
     if retried:
         # Take the start of the failures from the queue's statistics, because a retried task records only the time of
@@ -218,7 +227,8 @@ async def _shared_workers(
     failed_traits = [_worker_traits(event) for event in failed_events]
     done_traits = [_worker_traits(event) for event in done_events]
     shared = list(_shared_traits(failed_traits, done_traits))
-    # Report one kind of trait only: a shared release explains its workers and hosts, and a worker explains its host.
+    # Avoid redundant findings. If the failed tasks share a release, report only the release, and not its workers and
+    # hosts. Otherwise, if they share a worker, report the worker and not its host.
     for preferred_kind in ("release", "worker"):
         if preferred := [trait for trait in shared if trait.kind == preferred_kind]:
             return preferred

@@ -1,9 +1,10 @@
 """Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and stalled writes.
 
-``diagnostics.problems`` includes them in its list.
+``diagnostics.problems`` includes these problems in its list.
 
-All nodes report the same problems, because each has the status reports of all members that run, directly or relayed by
-a third one. Only a node that reaches no member with a leader cannot tell its own isolation from an outage.
+Each node receives the status reports of all running members, directly or relayed by another member. So all nodes report
+the same problems. The exception is an isolated node, which cannot tell whether it is cut off or the whole cluster is
+down.
 """
 
 import re
@@ -17,16 +18,17 @@ from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
 
-# A slower disk sync is reported as critical, because writes can then time out.
+# If a disk sync takes longer than this, the problem is reported as critical, because writes can time out.
 MAX_SLOW_SYNC_MS: Final = 5_000
 # A node that knows no leader takes the leader's name from a peer's status report only if the report is this recent.
 # Peers send a report each second.
 RECENT_REPORT_MS: Final = 1_500
-# For this long after a node's start, peers may still report it as unreachable.
+# For this long after a node starts, peers may still list it as unreachable, so its broken links are not reported.
 STARTING_MS: Final = 5_000
 # The most task ids in the warning about damaged values. The node's log lists all of them.
 MAX_LISTED_IDS: Final = 5
-# Nodes exchange their warnings as text, so this recognizes the result of ``damage_warning``.
+# Matches the text that ``damage_warning`` returns. Nodes exchange warnings as plain text, so the kind of a warning can
+# only be recognized by its wording.
 _DAMAGE_WARNING: Final = re.compile(r"the values of \d+ task\(s\) are damaged")
 
 
@@ -46,7 +48,8 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 def _cluster_view(status: Status) -> Status:
     """Return this node's status, completed with what its peers report.
 
-    It has a leader if any peer follows one. A member counts as lost only if no node reaches it.
+    If this node knows no leader, the result names the leader that a peer follows. A member counts as lost only if no
+    node can reach it.
     """
     leaders = (
         member.leader
@@ -58,7 +61,8 @@ def _cluster_view(status: Status) -> Status:
         for member in status.members
     )
     if status.leader != status.node:
-        # On a follower, use its current outage, because its own entry in the member list may be older.
+        # ``outage`` says why a node cannot serve. A follower's own entry in the member list may be out of date, so copy
+        # the current ``status.outage`` into that entry.
         members = tuple(
             member._replace(outage=status.outage) if member.id == status.node else member
             for member in members
@@ -192,8 +196,8 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 def _outage_problems(view: Status, explained: Collection[str]) -> Iterator[Problem]:
     """Report the nodes that cannot serve.
 
-    Skip a node if another problem reports the cause: a missing leader, a stalled disk, or the problem of a node in
-    ``explained``.
+    Skip a node if the cause is reported as another problem. That is the case if the cluster has no leader, if the
+    node's disk is stalled, or if the node's id is in ``explained``.
     """
     members = [member for member in view.members if member.outage]
     # If the leader cannot serve, report only the leader, because the followers' outages follow from that.
@@ -246,7 +250,8 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
     if not status.leader:
-        return ""  # the problem about the missing leader covers this
+        # Give no advice here, because the separate ``no_leader`` problem says what to do.
+        return ""
     replace = command_line("raftq cluster replace", member.id, "HOST:PORT")
     return f"see the log of {member.id} and start it again, or replace it: {replace}"
 
@@ -257,7 +262,8 @@ def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     lost = sum(member.role == "lost" or member.disk_stalled for member in voters)
     spare = (len(voters) - 1) // 2 - lost
     if spare < 0:
-        return ""  # the problem about the missing leader covers this
+        # The majority is already lost, which is reported as a separate problem.
+        return ""
     return (
         f"The cluster tolerates {spare} more node failure{'s' * (spare > 1)}."
         if spare
@@ -287,7 +293,9 @@ async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
     """Make a test write, and report a problem if writes are slow, or if the cluster has a leader but cannot commit."""
     stalled = {member.id for member in status.members if member.disk_stalled}
     if (status.outage or status.node in stalled) and status.leader != status.node:
-        return []  # this follower cannot see a write complete, and ``node_problems`` says why
+        # Skip the test write, because it cannot complete on a follower that has an outage or a stalled disk.
+        # ``node_problems`` reports both conditions.
+        return []
     is_committed = not status.leader or await service.can_commit()
     if status.slow_sync_ms and (is_committed or _has_working_majority(status)):
         return [_slow_writes(status)]

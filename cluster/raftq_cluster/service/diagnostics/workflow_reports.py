@@ -19,14 +19,14 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.actions import Call
 from raftq_cluster.service.workflows.status import CANCELLING, with_child
 
-# How many children are examined for each workflow in a list. A read of so few tasks does not count as a slow query
-# (``MAX_QUICK_READ_IDS``).
+# When workflows are listed, at most this many children of each are examined. The number is within
+# ``MAX_QUICK_READ_IDS``, so that reading them is not throttled as a slow query.
 LISTED_CHILDREN: Final = 16
 WORKFLOWS_PER_SLOT: Final = 20
 
 
 async def explain_cancellations(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """For each workflow whose cancellation waits for a worker, add to its status why no worker has claimed it."""
+    """Extend the status of each workflow that is being cancelled with the reason why no worker has claimed it yet."""
     ready = [
         workflow
         for workflow in reply.workflows
@@ -50,7 +50,7 @@ async def _ask(call: Call, service: ServiceApi, id_: str) -> Reason:
 
 
 async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """Add to the statuses and timelines of workflows why the children that they wait for are not running."""
+    """Explain why the awaited children of each workflow are not running, in the workflow's status and timeline."""
     waiting = [
         (workflow, workflow.waits.children)
         for workflow in reply.workflows
@@ -65,7 +65,8 @@ async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsRepl
     async def explain(child: TaskRow) -> Reason:
         reason = await _ask(call, service, child.id)
         if child.at <= now_ms:
-            # Remove what is specific to this child, because ``Explainer`` reuses the reason for other ready children.
+            # Remove the note that this child is being cancelled, because ``Explainer`` caches the reason and reuses it
+            # for other ready children.
             reason.text = reason.text.removeprefix(CANCELLING)
         return reason
 

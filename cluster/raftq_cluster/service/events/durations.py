@@ -30,13 +30,14 @@ QUARTERS: Final = 4
 # About 35 years. Longer durations are clamped to this.
 LONGEST_MS: Final = 2**40 - 1
 BUCKETS_PER_DOUBLING: Final = 8
-_KEPT_BITS: Final = BUCKETS_PER_DOUBLING.bit_length()  # the leading bits that select a bucket
+# A duration's bucket is determined by its magnitude and by this many of its most significant bits.
+_KEPT_BITS: Final = BUCKETS_PER_DOUBLING.bit_length()
 
 
 class _Quarter(NamedTuple):
     """How many tasks fell into each bucket during one quarter of an hour."""
 
-    number: int  # its log time // QUARTER_MS
+    number: int  # the quarter's start time in ms, divided by ``QUARTER_MS``
     waited: "array[int]"
     ran: "array[int]"
     batches: list[int]  # two counts: the claimed batches, and the tasks in them
@@ -47,8 +48,8 @@ class Durations:
 
     def __init__(self) -> None:
         self._queues = Lru[str, deque[_Quarter]](MAX_QUEUES)
-        # Histograms of waiting times and of run times since the node started. ``OTHERS`` sums up the queues that are
-        # not in ``_queues``: those that ``tally`` did not admit, and those that ``_track`` has evicted.
+        # Histograms of waiting times and of run times since the node started, by queue. At most ``MAX_QUEUES`` queues
+        # have their own histograms. All other queues are summed up under the key ``OTHERS``.
         self._waited: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
         self._ran: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
 
@@ -141,7 +142,8 @@ def bucket_of(ms: int) -> int:
 
 def middle_of(bucket: int) -> int:
     """Return the duration in the middle of a bucket, in ms. Bucket 36 holds 96 to 103 ms, and its middle is 100."""
-    # bucket = halvings * 8 + left, and ``left`` is 8 to 15 after any halving. So bucket // 8 is halvings + 1.
+    # Invert ``bucket_of``, which computes ``halvings * 8 + left``. ``left`` is what remains of the duration after
+    # halving, and is 8 to 15 if there was any halving. So ``bucket // 8`` is ``halvings + 1``.
     halvings = max(0, bucket // BUCKETS_PER_DOUBLING - 1)
     left = bucket - halvings * BUCKETS_PER_DOUBLING
     width_ms = 1 << halvings

@@ -17,10 +17,12 @@ from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import refusal_of
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
-MAX_RECHECKS_PER_S: Final = 200  # limit on these periodic reads, for all watchers together
-_id_of = itemgetter(2)  # ``Event.id`` of a plain tuple
+# The total rate of these periodic rereads. If many callers are watching, the interval grows to keep this rate.
+MAX_RECHECKS_PER_S: Final = 200
+_id_of = itemgetter(2)  # gets the task id from an event, which is a plain tuple
 
-Watch: TypeAlias = Literal["any_change", "state", "logs"]  # see ``Watches.next_change``
+# Which changes of a task wake a waiting caller. ``Watches.next_change`` describes the values.
+Watch: TypeAlias = Literal["any_change", "state", "logs"]
 
 
 class Watches:
@@ -32,7 +34,7 @@ class Watches:
 
     def __init__(self) -> None:
         self._waiting: dict[str, dict[asyncio.Future[bool], Watch]] = {}
-        """For each task id, the waiting futures, each with what it waits for."""
+        """Maps a task id to the futures that wait for that task, and each future to the kind of change it awaits."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -41,11 +43,13 @@ class Watches:
     def next_change(
         self, ids: Collection[str], watch: Watch = "any_change"
     ) -> asyncio.Future[bool]:
-        """Return a future that completes when one of these distinct tasks should be read again. Cancel it after use.
+        """Return a future that completes when one of the tasks ``ids`` should be read again.
 
-        Its result is True if an event woke it. Claims, retries, moves and deletions wake every caller. Events of the
-        kind ``CHANGED``, such as a new value, wake only ``any_change``, and a new record in a log wakes only ``logs``.
-        To wait for a write of a doc, watch ``logs`` with the id ``"NAMESPACE ID"``.
+        ``ids`` must have no duplicates. Cancel the future after use. Its result is True if an event completed it.
+
+        Claims, retries, moves and deletions complete the future for every ``watch``. With "any_change", other changes
+        such as a new value do too. With "logs", a new record in the task's logs does too. To wait for a write of a doc,
+        use "logs" with the id ``"NAMESPACE ID"``.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
@@ -72,7 +76,8 @@ class Watches:
         # Most events have no watcher. ``map`` and ``compress`` skip them in C, which is faster than a Python loop.
         is_watched = map(waiting.__contains__, map(_id_of, events))
         for event in compress(events, is_watched):
-            kind, id_ = event[0], event[2]  # the fields of ``core.events.Event``
+            # An event is a plain tuple, in the field order of ``core.events.Event``.
+            kind, id_ = event[0], event[2]
             for future, watch in waiting[id_].items():
                 if watch == "any_change" or kind != CHANGED:
                     _finish(future, True)
@@ -111,7 +116,7 @@ class EventFeed:
         self.scheduler = ReaderScheduler()
         self.is_closed = False
         self.restarted_at = 0
-        self.outage = ""  # see ``Backend.on_outage``
+        self.outage = ""  # why the node cannot serve at present, or "" if it can
         self.watches = Watches()
         self._readers_limit = readers_limit
         self._readers: set[asyncio.Future[None]] = set()
@@ -120,7 +125,8 @@ class EventFeed:
         """Discard the events, because the state has jumped to this log index, for example by loading a snapshot."""
         self.window.restart(index, now_ms)
         self._history.restart(index, now_ms)
-        # Forget when the running tasks were claimed, because the events of their ends may have been skipped.
+        # Forget when the running tasks were claimed. Some may have ended in the skipped part of the log, and their
+        # entries would never be removed.
         self.rates.tally.claimed_at.clear()
         self.restarted_at = now_ms
         self._wake_readers()
@@ -128,10 +134,11 @@ class EventFeed:
 
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Store and count the events of the log entry ``index``, and wake the callers that wait for them."""
-        # Count the events before adding them to the window, because ``rates`` needs the window's previous end.
+        # Call ``rates.add`` before ``window.add``, because it needs ``window.end`` as it was before these events.
         self.rates.add(now_ms, events, self.window.end)
         if self.rates.finished_second is not None:
-            # Add up the finished second in a separate callback, because that can take milliseconds.
+            # A second has ended. Add its counts to the statistics in a separate callback, because that can take
+            # milliseconds.
             asyncio.get_running_loop().call_soon(self.rates.add_up)
         self.window.add(index, now_ms, events)
         if self._readers:
@@ -153,7 +160,7 @@ class EventFeed:
         self.watches.wake_log_readers(ids)
 
     def set_outage(self, outage: str) -> None:
-        """Wake all readers and watches, so that they notice an outage. Watches of stale reads continue to wait."""
+        """Record why the node cannot serve ("" if it can again), and wake all waiting callers so that they notice."""
         self.outage = outage
         self.watches.wake_all()
         self._wake_readers()
@@ -168,7 +175,7 @@ class EventFeed:
     def next_events(self, tenant: str) -> asyncio.Future[None]:
         """Return a future that completes when there may be new events. Cancel it when you stop waiting.
 
-        Until then it counts towards the quota of ``tenant`` in the limit on readers.
+        While the future is pending, it counts against ``tenant``'s share of the limit on waiting readers.
 
         Raises:
             Refusal: ``too_busy``.

@@ -8,7 +8,7 @@ from raftq_cluster.service.events.tally import QueueTally
 
 MINUTE_MS: Final = 60_000
 MINUTES: Final = 5
-# The fewest expired tasks that are reported, because one or two may be chance.
+# A queue is reported for expiring tasks only if at least this many have expired. One or two may be chance.
 MIN_EXPIRED: Final = 3
 
 
@@ -30,7 +30,8 @@ class Outcomes:
     def __init__(self, ended_at: int) -> None:
         self.ended_at = ended_at
         self.tried_at = 0
-        # Only minutes with an outcome are kept, so that the expiries of an hourly job add up too.
+        # The counts of the latest minutes in which a task ended or expired. Idle minutes are not stored, so that even a
+        # job that runs only hourly can reach ``MIN_EXPIRED``.
         self._minutes: list[_Minute] = []
 
     def add(self, at: int, tally: QueueTally) -> None:

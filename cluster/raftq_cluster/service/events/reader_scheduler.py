@@ -8,7 +8,8 @@ from typing import Final
 
 # Fraction of a CPU core for all readers; if they need more, they fall behind.
 MAX_CPU_FRACTION: Final = 0.1
-BURST_S: Final = 1.0  # burst allowance: the CPU budget of this many seconds can be used at once
+# Readers may exceed that fraction briefly, by using the CPU budget of this many seconds at once.
+BURST_S: Final = 1.0
 
 
 class ReaderScheduler:
@@ -30,8 +31,8 @@ class ReaderScheduler:
         self._behind = asyncio.Lock()
         self._by_tenant: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._searching = asyncio.Lock()
-        # The CPU budget is used up until this time of the event loop. A slice of 1 ms advances it by 10 ms. While it is
-        # more than BURST_S in the future, readers pause.
+        # The event-loop time until which the CPU budget is spent. Readers get a tenth of the CPU, so 1 ms of searching
+        # advances this time by 10 ms. Readers pause while it is more than ``BURST_S`` in the future.
         self._used_until = 0.0
         self._is_closed = False
 

@@ -31,12 +31,12 @@ _PARTS: Final = 5
 
 
 class FailingQueue(NamedTuple):
-    """A queue that fails always or often."""
+    """A queue in which all recent attempts, or a large share of them, have failed."""
 
     name: str
     since: int  # the start of the second in which the first attempt failed
     done: int  # tasks that were done since then
-    # The tasks that were dead-lettered since then; 0 for a queue that fails always.
+    # How many tasks were dead-lettered since the failures began. ``_failing_always`` does not count them, and sets 0.
     dead_lettered: int
 
 
@@ -68,7 +68,9 @@ def _failing_often(name: str, history: QueueHistory, now_ms: int) -> FailingQueu
     run = history.run
     step = now_ms // STEP_MS
     steps = range(run.since // STEP_MS, step + 1)[-RECENT_STEPS:]
-    if run.is_over(now_ms) or len(steps) == 1:  # failures that have just begun may be over soon
+    # Do not report failures that have stopped. Nor report failures that began within the current step of 15 seconds,
+    # because they may stop soon.
+    if run.is_over(now_ms) or len(steps) == 1:
         return None
     history.series.advance_to(step)
     if not _have_many_failed(history.series, steps):
@@ -87,7 +89,11 @@ def _count_in(series: Series, kind: int, steps: range) -> int:
 
 
 def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Throughput]:
-    """Return the throughput of each queue that grew in each of the last complete steps and is not shrinking."""
+    """Return the throughput of each growing queue.
+
+    A queue is growing if it had more inserts than claims in each of the last ``GROWING_STEPS`` steps of 15 seconds, and
+    is not shrinking in the current step.
+    """
     step = now_ms // STEP_MS
     throughputs = {name: _growth(history.series, step) for name, history in rates.histories.items()}
     return {name: throughput for name, throughput in throughputs.items() if throughput}

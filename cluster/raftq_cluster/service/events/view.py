@@ -29,14 +29,20 @@ from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
 
 EVENTS_GONE: Final = "events_gone"
-KINDS: Final[tuple[Kind, ...]] = get_args(Kind)  # indexed by the core's event numbers
+# The names of the kinds of event. A name's index is the number that ``core.events`` uses for that kind.
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 COUNTS: Final = KINDS.index("counts")
 _ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
 COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
-SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one time slice; takes 1 to 2 ms
-BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderScheduler
-MAX_SCAN_EVENTS: Final = 1_000  # events returned by one time slice of a search
-MAX_SCANS: Final = 50  # time slices after which a search by time gives up
+# A search runs in short time slices. One slice decodes about this many bytes of events, which takes 1 to 2 ms.
+SCAN_BYTES: Final = 32 * 1024
+# A reader with more unread log entries than this counts as far behind, and ``ReaderScheduler`` gives it a lower
+# priority.
+BEHIND_ENTRIES: Final = 100
+# One time slice of a search for a task's events returns at most this many events.
+MAX_SCAN_EVENTS: Final = 1_000
+# ``EventView.of_queue`` stops searching after this many time slices.
+MAX_SCANS: Final = 50
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
 
 _EventsWithCursors: TypeAlias = list[tuple[Cursor, Event]]
@@ -119,7 +125,7 @@ class EventView:
 
     @property
     def _since(self) -> Cursor:
-        """The cursor after which no event that this client may read has been dropped."""
+        """The earliest cursor from which the node still has all events that this client may read."""
         return self._feed.window.start_for(self._grants)[0]
 
     def restricted(self, grants: Grants, tenant: str = NO_TOKEN) -> "EventView":
@@ -131,7 +137,10 @@ class EventView:
         return StatisticsView(self._feed, self._now_ms, self._grants)
 
     def start_cursor(self, after: str) -> Cursor:
-        """Return the position for a request's ``after``. "" means only new events, and "0" all that the node has."""
+        """Return the cursor at which reading starts, given a request's field ``after``.
+
+        "" starts after the newest event, and "0" at the oldest event that the node still has.
+        """
         window = self._feed.window
         if not after:
             return window.end
@@ -140,7 +149,8 @@ class EventView:
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
 
-        Events of the kind ``counts``, at most a minute of them, come in addition to the request's ``limit``.
+        Events of the kind ``counts`` (statistics for one second) do not count against the request's ``limit``. The node
+        keeps them only for a minute, so there are few.
 
         Raises:
             Refusal: ``events_gone``; ``too_busy``; ``unavailable``: it would have to wait during an outage.
@@ -160,7 +170,8 @@ class EventView:
                 async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=is_behind):
                     if self._feed.is_closed:
                         return EventsReply(events=[], cursor=cursor_text(cursor))
-                    if not must_miss_nothing:  # skip what the window has dropped meanwhile
+                    # The client gave no exact cursor, so silently skip events that have been evicted meanwhile.
+                    if not must_miss_nothing:
                         cursor = max(cursor, self._since)
                     found, cursor, is_end = self._scan(cursor, event_filter, request.limit)
                 now = loop.time()
@@ -176,7 +187,8 @@ class EventView:
 
     async def _refuse_if_beyond_log(self, cursor: Cursor) -> None:
         index, _number = cursor
-        # Perhaps this node is merely lagging, so ask the leader before refusing.
+        # A cursor beyond this node's log may only mean that the node is lagging. So compare the cursor with the
+        # leader's log index before refusing it.
         if index > self.index and index > await self._latest_index():
             why = f"the log does not reach {cursor_text(cursor)}: the cursor belongs to another cluster"
             raise Refusal(EVENTS_GONE, why, index=self.index)
@@ -188,7 +200,8 @@ class EventView:
         cursor = self._since
         is_end = False
         while not is_end:
-            # The request is interactive, so it does not queue with the readers that are far behind.
+            # Pass ``is_behind=False`` to get normal priority although old events are read, because a person is waiting
+            # for the response.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
                 begin = max(cursor, self._since)
                 found, cursor, is_end = self._scan(begin, event_filter, MAX_SCAN_EVENTS)
@@ -213,7 +226,8 @@ class EventView:
         for _ in range(MAX_SCANS):
             if cursor >= end or len(found) == limit:
                 break
-            # The request is interactive, so it does not queue with the readers that are far behind.
+            # Pass ``is_behind=False`` to get normal priority although old events are read, because a person is waiting
+            # for the response.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
                 begin = max(cursor, self._since)
                 remaining = limit - len(found)
@@ -228,7 +242,8 @@ class EventView:
     def activity(self, id_: str) -> tuple[int, int]:
         """Return when a running task was claimed, and when the task or its logs were last written (0 if unknown).
 
-        If this node has not seen the claim, return the time at which its events begin as an upper bound.
+        If this node has not seen the claim, the claim time is replaced by the time at which the node began to record
+        events. The real claim was no later than that.
         """
         progressed_at = self._feed.rates.tally.progressed_at.get(id_, 0)
         return self.claimed_at(id_) or self._feed.restarted_at, progressed_at
@@ -273,9 +288,11 @@ class EventView:
     def _with_counts(self, scan: _Scan, begin: Cursor, event_filter: EventFilter) -> _Scan:
         """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
         rates = self._feed.rates
-        if scan.is_end:  # on an idle node, no log entry ends the last second
+        # End the current second if it is over. Normally the next log entry does that, but the node may be idle.
+        if scan.is_end:
             rates.end_second(self._now_ms(), self._feed.window.end)
-        # Put a finished second into ``rates.seconds`` now. Otherwise the reader's cursor could pass it unseen.
+        # Move any pending per-second counts into ``rates.seconds`` now. Otherwise the reader's cursor could advance
+        # past their position, and the reader would never receive them.
         rates.add_up()
         counts = self._count_events(
             begin, None if scan.is_end else scan.cursor, event_filter.prefixes
@@ -317,7 +334,9 @@ class EventView:
         return found
 
     def _shows_counts_of(self, queue: str, prefixes: tuple[str, ...]) -> bool:
-        if queue == OTHERS:  # this sum can include queues that are hidden or not asked for
+        # Hide ``OTHERS``, the sum of the unlisted queues. It can include queues that the client may not read, or has
+        # not asked for.
+        if queue == OTHERS:
             return False
         is_wanted = not prefixes or queue.startswith(prefixes)
         return is_wanted and (self._grants is None or allows(self._grants, READ, queue))
@@ -355,7 +374,7 @@ def _document(position: Cursor, at: int, event: ev.Event) -> Event:
 
 
 def _is_position(after: str) -> bool:
-    """Return whether a request's ``after`` is a position in the log. "" and the log index 0 are not."""
+    """Return whether a request's ``after`` is an exact cursor, rather than "" (only new events) or 0 (all events)."""
     return after != "" and parse_cursor(after)[0] != 0
 
 

@@ -24,22 +24,25 @@ from raftq_cluster.core.permissions import READ, Grants, overlaps
 WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
 ENTRY_BYTES: Final = 200
-# One call of ``after`` scans a batch of the window, which takes about a millisecond. A batch is 1/BATCHES of the
-# entries, but at least MIN_BATCH and at most MAX_BATCH. So if the window holds few large entries, a batch has few too.
+# One call of ``EventWindow.after`` scans a batch of entries, and should take about a millisecond. The batch size is the
+# number of stored entries divided by ``BATCHES``, clamped between ``MIN_BATCH`` and ``MAX_BATCH``. So batches get
+# shorter when the entries are large and few.
 MIN_BATCH: Final = 100
 MAX_BATCH: Final = 1_000
 BATCHES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
-RESERVED_PART: Final = 4  # the prefixes share 1/RESERVED_PART of the window equally
+# 1/RESERVED_PART of the window is divided fairly among the queue prefixes. A prefix that stays within its share keeps
+# its events when a busier prefix fills the window.
+RESERVED_PART: Final = 4
 # The most prefixes for which the window remembers the last dropped event.
 MAX_TRACKED_PREFIXES: Final = 256
 # An event number higher than any real one, for a cursor at the very end of a log entry.
 _AFTER_ALL_EVENTS: Final = 999_999_999
 
 Cursor: TypeAlias = tuple[int, int]
-# Two prefixes of an event: that of its queue, and that of the queue to which the task has moved. The event counts
-# against the quota of the first.
+# The prefix of an event's queue, and the prefix of the queue to which the task has moved. The event's size counts
+# against the quota of the first prefix.
 _Prefixes: TypeAlias = tuple[str, str]
 _NO_PREFIXES: Final = ("", "")  # used for all events on a node without quotas
 # Getters for the kind and the queue of an event.
@@ -54,10 +57,14 @@ _decode = msgpack.Decoder(list[Event]).decode
 
 
 class Entry(NamedTuple):
-    """The events of a log entry, or a run of consecutive events from it that have the same prefixes."""
+    """The encoded events of one log entry.
+
+    On a node with quotas, a log entry is split into several ``Entry`` objects wherever the queue prefix changes.
+    """
 
     log_index: int
-    event_count: int  # the number of events in the log entry, up to the end of this run
+    # The position of this object's last event among all events of the log entry, counted from 1.
+    event_count: int
     at: int  # log time
     kinds: int  # bit mask of the kinds of its events
     data: bytes
@@ -86,8 +93,8 @@ class EventWindow:
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
         self._entries: list[tuple[int, int, int, int, bytes, _Prefixes]] = []
         self._bytes_by_prefix: dict[str, int] = {}
-        # The cursor and time of the last dropped event of each tracked prefix. ``_floor`` is an upper bound of the same
-        # for all other prefixes.
+        # For each queue prefix, the cursor and time of its last dropped event. Only ``MAX_TRACKED_PREFIXES`` prefixes
+        # are listed. The other prefixes have lost no event after ``_floor``.
         self._last_dropped: dict[str, tuple[Cursor, int]] = {}
         self._floor: tuple[Cursor, int] = ((0, 0), 0)
         self.has_quotas = False
@@ -103,7 +110,8 @@ class EventWindow:
         """Return the cursor after which the window has all events that these grants can read, and its log time."""
         if grants is None or not self.has_quotas:
             return self.since, self.since_ms
-        # Compare with ``overlaps``, because the prefix of a settings event can itself be a pattern, such as "/sh*".
+        # Use ``overlaps`` instead of an exact comparison. An event about a change of settings names a queue pattern, so
+        # a key of ``_last_dropped`` can be a pattern such as "/sh*".
         readable = [(prefix_of(pattern), bits) for pattern, bits in grants]
         dropped = self._last_dropped
         starts = [dropped[prefix] for prefix in dropped if overlaps(readable, READ, prefix)]
@@ -112,8 +120,9 @@ class EventWindow:
     def restart(self, index: int, now_ms: int) -> None:
         """Discard all events, and begin again after the log entry ``index``.
 
-        The number of that entry's events is unknown, so a reader with a cursor in the entry may have missed some.
-        ``since`` sorts after all these cursors, which makes ``view`` refuse them. The index 0 is that of an empty log.
+        A reader whose cursor points into that log entry may have missed some of the entry's events. So ``since`` is set
+        past every possible event of the entry, and ``EventView`` refuses such a cursor. The index 0 is exempt, because
+        it means an empty log.
         """
         self._entries = []
         self._bytes = 0
@@ -195,7 +204,7 @@ class EventWindow:
 
 
 def _runs_of(events: Sequence[Raw]) -> list[tuple[_Prefixes, Sequence[Raw]]]:
-    """Split events into runs with the same prefixes."""
+    """Split a list of events into sublists of consecutive events that have the same queue prefixes."""
     names = {*map(_queue_of, events), *[event[_TO] for event in events if len(event) > _TO]}
     prefixes = {name: prefix_of(name) for name in names if name}
     first, *others = set(prefixes.values()) or {""}

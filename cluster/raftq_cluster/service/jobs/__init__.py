@@ -1,5 +1,5 @@
-"""The verbs that list, count, cancel and requeue jobs, so that no client needs to know the rules.
+"""The API requests that list, count, cancel and requeue jobs, so that clients need not implement that logic.
 
-They are built on other verbs and on ordinary modifications. That makes them the same on each backend and through
-shards, and they need the permissions of those modifications.
+They are built from simpler requests and ordinary modifications. So they behave the same on every backend, with or
+without shards, and need the same permissions as these modifications.
 """

@@ -52,15 +52,16 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 MAX_TRIES: Final = 20  # how often a modification is tried if its task keeps changing
 # The most tasks that one request selects. The limit is low because each workflow's journal may have to be read.
 PAGE_TASKS: Final = 1_000
-# How many tasks are submitted at once, which takes about 10 ms. ``BATCH_TASKS`` applies if they share one modification,
-# and ``_BATCH_STEPS`` if each has its own.
+# How many tasks are submitted at once, chosen so that a batch takes about 10 ms. ``BATCH_TASKS`` applies if all tasks
+# share one modification, and ``_BATCH_STEPS`` if each task has its own modification.
 BATCH_TASKS: Final = 200
 _BATCH_STEPS: Final = 100
 _BATCH_BYTES: Final = 2**20  # a batch is also submitted when its new job headers reach this size
 _KEY_BYTES: Final = 16
-_NO_TASK: Final = "-"  # the placeholder id in a probe, if no task has the requested key
-# The refusals that are reported in the result of a single task. ``forbidden`` and ``store_full`` fail the whole request
-# instead, if it has changed no task.
+# ``rules.probe`` needs a task id. This placeholder is used if no task has the key that the request names.
+_NO_TASK: Final = "-"
+# These errors are reported in the result of the affected task, and the request continues with the other tasks. But if
+# the request ends up changing no task, ``forbidden`` and ``store_full`` fail the whole request.
 _TASK_ERRORS: Final = ("invalid", "too_large", "forbidden", "store_full")
 
 
@@ -91,22 +92,23 @@ class _Action(ABC):
         self._obstacle: Refusal | None = None
         # A cache of permission checks, by bit mask and queue.
         self._allowed: dict[tuple[int, str], bool] = {}
-        self._parents: dict[str, wire.Task | None] = {}  # by id
-        self._replacements: list[Any] = []  # the later tasks with the request's key
+        self._parents: dict[str, wire.Task | None] = {}  # a cache of parent workflows, by id
+        # If the request selects by key: the newer tasks with that key, which wait to replace the current task.
+        self._replacements: list[Any] = []
         without_key = json.encode([self.permission, replace(request, idempotency_key="")])
         self._fingerprint = blake2b(without_key, digest_size=FINGERPRINT_BYTES).digest()
 
     @abstractmethod
     def _passes(self) -> Sequence[States]:
-        """Return the states that the filter selects, as :meth:`Listing.page` takes them."""
+        """Return the job states that the filter selects, as one list of states for each pass over the queues."""
 
     @abstractmethod
     def _is_later(self, task: wire.Task, before: int) -> bool:
-        """Return whether a task is too new for a request with the time ``before``."""
+        """Return whether a task is newer than the request's cutoff time ``before``, and so must be left alone."""
 
     @abstractmethod
     async def _plan(self, task: wire.Task) -> Plan:
-        """Apply the verb's rules to a task that was read without its value."""
+        """Decide how to cancel or requeue one task. The task was read without its value."""
 
     @abstractmethod
     def _result(self, step: _Step, after: wire.Task | None) -> api.ActionResult:
@@ -148,8 +150,8 @@ class _Action(ABC):
         else:
             cursor = Cursor((await self._read("time", wire.TimeRequest())).now)
             if request.idempotency_key and not request.dry_run:
-                # Change nothing yet, and return only a cursor that fixes the time. If this request changed tasks, its
-                # retry would get a later time, and could change newer tasks too.
+                # Change nothing yet. Return only a cursor that holds the cutoff time, with which the client continues.
+                # Otherwise a retry of this request would get a later cutoff, and could change newer tasks too.
                 return api.ActionReply(results=[], before=cursor.time, next=str(cursor))
         self._before = cursor.time
         listing = Listing(self._call, self._client, request)
@@ -161,14 +163,14 @@ class _Action(ABC):
         return api.ActionReply(results=results, before=cursor.time, next=next_)
 
     async def _read(self, verb: str, document: wire.Document) -> Any:
-        """Read with the node's permissions, because a client may change a task without ``read``."""
+        """Read with unrestricted permissions, because a client may be allowed to change a task that it may not read."""
         self._index, reply = await self._call(self._reader, verb, document)
         return reply
 
     async def _find(self, names: Sequence[str]) -> dict[str, wire.Task | None]:
-        """Read tasks without their values.
+        """Read the tasks with these ids, without their values. If the request selects by key, the only name is "".
 
-        A name maps to None if its task is missing or belongs to another function.
+        A name maps to None if its task is missing, or does not belong to the queue that the request names.
         """
         request = self._request
         found = dict[str, wire.Task | None].fromkeys(names)
@@ -211,7 +213,7 @@ class _Action(ABC):
     async def _step(self, name: str, task: wire.Task | None) -> _Step:
         """Plan the modification of one task.
 
-        As in ``modify``, the task is reported as missing if the client may neither read it nor make this modification.
+        If the client may neither read nor modify the task, report the task as missing, to hide that it exists.
         """
         if task is not None:
             is_later = self._before is not None and self._is_later(task, self._before)
@@ -282,8 +284,9 @@ class _Action(ABC):
             elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
                 conflicts.append(step.name)
             elif reply.code == "dependency":
-                # Only a probe fails on a ``depends`` part. This is either this step's probe, or the replayed probe of
-                # an earlier attempt of the request.
+                # The failed modification was a probe (``rules.probe``), which is built to fail and records that there
+                # was nothing to change. Either it was sent just now, or this is a retried request that has received the
+                # stored outcome of its earlier probe.
                 nothing = rules.unchanged(id_, "has changed since this request was first sent")
                 self._results[step.name] = (nothing if step.plan.modification else step.plan).result
             elif reply.code in _TASK_ERRORS:
@@ -306,7 +309,8 @@ class _Action(ABC):
         for task in tasks:
             if not self._is_later(task, before):
                 alike[rules.likeness(task)].append(task)
-        # First handle the tasks that need individual plans, because they may depend on the tasks in the batches.
+        # The key None holds the tasks that cannot be batched. Handle them first, because they may depend on batched
+        # tasks, and would react when those are changed.
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
         for batch in [
@@ -316,7 +320,10 @@ class _Action(ABC):
                 await self._apply({task.id: task for task in batch})
 
     async def _apply_one_plan(self, tasks: Sequence[wire.Task]) -> bool:
-        """Apply the plan for the first task to all, in one modification. Return False if that has changed nothing."""
+        """Plan the change of the first task, and make the same change to all ``tasks`` in one modification.
+
+        Return False if nothing was changed.
+        """
         step = await self._step(tasks[0].id, tasks[0])
         if step.plan.modification is None:
             return False
@@ -339,8 +346,8 @@ class _Action(ABC):
     def _key_of(self, step: _Step, attempt: int) -> str:
         """Return the idempotency key for one attempt on one task.
 
-        The first attempt on the first task uses the request's own key, so that the client can delete that key, and so
-        that its reuse for another request is detected.
+        The first attempt on the first task uses the request's idempotency key unchanged. That lets the client delete
+        the key, and detects a client that reuses the key for a different request. All other attempts use a derived key.
         """
         key: str = self._request.idempotency_key
         if not attempt and step.name in ("", *(self._request.ids or ())[:1]):
@@ -424,10 +431,10 @@ def _permission_for(modification: wire.ModifyRequest, task: wire.Task) -> int:
 
 
 def _rank(task: wire.Task | None) -> tuple[int, int]:
-    """Return a sort key that keeps a selected task from reacting to the cancellation of another.
+    """Return a sort key for the order in which tasks are modified.
 
-    Blocked tasks come first, newest first, because cancelling a dependency could otherwise start them.
-    Children come after their workflows.
+    Tasks that wait for dependencies come first, the newest first, because cancelling a dependency could start them.
+    Children come last, so that a workflow is cancelled before it can react to the cancellation of its children.
     """
     if task is None or task.after:
         return 0, 0 if task is None else -task.created
@@ -437,8 +444,8 @@ def _rank(task: wire.Task | None) -> tuple[int, int]:
 class _Cancel(_Action):
     """Executes a ``cancel`` request.
 
-    A filter also cancels children directly, because they may occupy the worker slots that their workflow needs to
-    cancel them.
+    A request with a filter cancels matching children itself, instead of leaving that to their parent workflow. The
+    children may occupy all worker slots, so that the parent could not run to cancel them.
 
     A workflow must be cancelled before its children. Otherwise it could catch their cancellations as errors and
     continue.
@@ -448,7 +455,8 @@ class _Cancel(_Action):
 
     def __init__(self, call: Call, client: ServiceApi, request: api.CancelRequest) -> None:
         super().__init__(call, client, request)
-        self._ancestry = Ancestry()  # stays empty without a filter
+        # The ancestor workflows of the selected tasks. They are read only if the request selects by a filter.
+        self._ancestry = Ancestry()
 
     def _passes(self) -> Sequence[States]:
         state = self._request.state
@@ -456,8 +464,9 @@ class _Cancel(_Action):
             raise Refusal("invalid", f"a job that is {state} cannot be cancelled", field="state")
         if state:
             return [(state,)]
-        # The second pass lists all active states, including "blocked" again, so that no job escapes by changing its
-        # state. A dry run omits "blocked" there, because it would count these jobs twice.
+        # Cancel blocked jobs in a first pass, and jobs in any active state in a second pass. The second pass includes
+        # "blocked" again, to catch jobs that became blocked meanwhile. A dry run does not repeat "blocked", because it
+        # would count these jobs twice.
         return [
             ("blocked",),
             [active for active in ACTIVE if active != "blocked" or not self._request.dry_run],
@@ -466,8 +475,8 @@ class _Cancel(_Action):
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
             return task.modified > before
-        # Include newer children of a workflow that is being cancelled, because a map keeps starting children while the
-        # operator confirms the command.
+        # A child of a workflow that is being cancelled is never too new. The workflow may have kept starting children
+        # while the operator was confirming the command.
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
@@ -478,7 +487,7 @@ class _Cancel(_Action):
         ancestry = self._ancestry
         listed = {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
-        # Blocked tasks are cancelled early too; ``_rank`` explains why.
+        # Cancel the tasks that wait for dependencies first too, because cancelling a dependency could start them.
         first = {task.id: task for task in tasks if task.after and not task.parent}
         first |= {ancestor.id: ancestor for task in tasks for ancestor in ancestry.ancestors(task)}
         levels = defaultdict[int, list[wire.Task]](list)
@@ -492,7 +501,8 @@ class _Cancel(_Action):
                 if is_changed:
                     ancestry.cancelling.add(id_)
                 if id_ not in listed and (self._request.dry_run or not is_changed):
-                    del self._results[id_]  # the page that lists this ancestor reports its result
+                    # This ancestor belongs to another page, which reports it. Do not count it twice.
+                    del self._results[id_]
         await super()._apply_page([task for task in tasks if task.id not in first], before)
 
     async def _is_left_to_parent(self, task: wire.Task) -> bool:
@@ -507,8 +517,8 @@ class _Cancel(_Action):
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):
                 return is_shielded or task.parent not in cancelling
-        # No ancestor is being cancelled. Still spare a shielded child if the request filters by group, key prefix or
-        # time, because these filters can match a child by accident.
+        # No ancestor is being cancelled. A child that its workflow has shielded from cancellation is still left alone
+        # if the request filters by group, key prefix or time. These filters can match a child by accident.
         request = self._request
         return is_shielded and bool(request.group or request.key_prefix or request.since)
 
@@ -518,8 +528,8 @@ class _Cancel(_Action):
         if task.parent and await self._is_left_to_parent(task):
             return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
         if not task.kind and task.state == "running":
-            # Take the kind from the queue, because a job that was enqueued before its function was declared has no
-            # kind.
+            # ``kind`` says whether a task is a job or a workflow. It is unset if the task was enqueued before a worker
+            # declared its function, so take the kind from the queue.
             queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
             task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
         plan = rules.cancellation(task, self._request)
@@ -532,8 +542,8 @@ class _Cancel(_Action):
                 and not (self._before and self._is_later(replacement, self._before))
             ):
                 plan.modification.changes += more.changes
-        # A dry run must read the journal to learn whether a workflow has started. A real run learns that from the
-        # outcome of its modification.
+        # A started workflow is only asked to cancel, so its result differs. A real run sees that in the modification's
+        # outcome. A dry run has no such outcome, so it checks whether the workflow has a journal.
         if (
             self._request.dry_run
             and plan.modification
@@ -556,8 +566,8 @@ class _Cancel(_Action):
             return api.ActionResult(id=step.plan.result.id, outcome="deleted")
         if after.cancelled:
             return api.ActionResult(id=after.id, outcome="cancelled")
-        # Report the task that was really changed. If the outcome is a replay, the key may meanwhile select a newer
-        # task, so that ``step.task`` is the wrong task.
+        # Use ``step.task`` only if it is the task that was changed. A retried request gets the outcome of its first
+        # attempt, but its key may meanwhile select a newer task.
         return rules.cancel_requested(
             step.task if step.task and step.task.id == after.id else after
         )
@@ -593,8 +603,8 @@ class _Requeue(_Action):
             # Name the queue too, because a task in another shard can have the same id.
             query = wire.TasksRequest(queue=task.queue, id=[task.id])
             with_value = await self._read("tasks", query)
-            # Take only the header, and keep the old version, so that the modification fails if the task has changed
-            # meanwhile.
+            # Copy only ``job_header`` from the second read. Keep the version from the first read, so that the
+            # modification fails if the task has changed in between.
             task = replace(
                 task, job_header=next((reread.job_header for reread in with_value.tasks), UNSET)
             )
@@ -604,7 +614,7 @@ class _Requeue(_Action):
         return rules.requeue(task, self._request)
 
     async def _missing_argument(self, task: wire.Task) -> str:
-        """Return the id of a job whose result the task needs, and which is gone; or ""."""
+        """Return the id of a job that is an argument of ``task`` but no longer exists; "" if all such jobs exist."""
         if not (ids := argument_jobs(task.job_header or b"")[: api.MAX_IDS]):
             return ""
         query = wire.TasksRequest(id=ids, limit=api.MAX_IDS, omit_values=True)
@@ -624,7 +634,10 @@ class _Requeue(_Action):
 async def cancel(
     call: Call, client: ServiceApi, document: api.CancelRequest
 ) -> tuple[int, api.ActionReply]:
-    """Cancel the selected tasks. Raises ``Refusal``; with ``outcome_unknown`` if some may have been changed."""
+    """Cancel the selected tasks.
+
+    Raises ``Refusal``. Its code is ``outcome_unknown`` if some tasks may have been changed before the error.
+    """
     return await _Cancel(call, client, document).run()
 
 

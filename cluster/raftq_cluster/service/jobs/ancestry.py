@@ -12,7 +12,8 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.responses import decode_headers, task_document
 
-# The most ancestors that are followed from one task. This also ends a cycle, which reused ids can form.
+# At most this many ancestors of a task are followed. The limit also prevents an endless loop if reused ids make a task
+# its own ancestor.
 MAX_DEPTH: Final = 100
 
 
@@ -47,7 +48,7 @@ class Ancestry:
             self._tasks |= found
             self.shielded |= {row.id for row in rows if _is_shielded(row)}
             ids = {task.parent for task in found.values() if task.parent} - self._tasks.keys()
-        workflows = defaultdict[str, list[str]](list)  # by queue
+        workflows = defaultdict[str, list[str]](list)  # the ids of the workflows in each queue
         for task in self._tasks.values():
             if task.kind == "workflow":
                 workflows[task.queue].append(task.id)

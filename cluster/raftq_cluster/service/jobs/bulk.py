@@ -25,11 +25,12 @@ from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, filter_of, queue
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
-# How many tasks one modification deletes or moves. Either takes about 10 ms.
+# How many tasks one modification deletes or moves. The sizes are chosen so that a batch takes about 10 ms.
 BATCH_DELETES: Final = 1_000
 BATCH_MOVES: Final = 200
 BATCHES: Final = 10  # the most batches that one request processes
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+# ``_new(cls, fields)`` creates a named tuple twice as fast as ``cls(*fields)``.
+_new: Final = tuple.__new__
 
 
 async def delete_tasks(
@@ -51,7 +52,7 @@ async def delete_tasks(
 async def _delete_under(
     call: Call, client: ServiceApi, request: api.DeleteTasksRequest
 ) -> tuple[int, api.BulkReply]:
-    """Delete a group's tasks in the next queues of a path, with one request for each queue."""
+    """Delete a group's tasks in the queues under a path, one queue at a time, starting at the request's cursor."""
     if request.queue or not request.group:
         detail = "path needs group; to delete the tasks of one queue, give queue instead"
         raise Refusal("invalid", detail, field="path")
@@ -80,7 +81,7 @@ async def _delete_under(
 
 
 def _start(request: api.BulkRequest, now_ms: int) -> tuple[api.BulkReply, str, str]:
-    """Return an empty reply, and the position and the queue at which a request continues."""
+    """Parse a request's cursor. Return a reply with zero counts, and the position and queue at which to continue."""
     before, _, rest = request.cursor.partition(":")
     if request.idempotency_key and request.before is UNSET and not (before or request.dry_run):
         detail = "an idempotency key needs before, or a retry would also change later tasks"
@@ -143,9 +144,11 @@ class _Action:
             except Refusal as refusal:
                 if not reply.count or refusal.code == UNKNOWN:
                     raise
-                break  # the client learns the count, and gets the error with its next request
-            # Stop after the last page. Also stop if a filtered page has yielded nothing, because that search has
-            # already scanned as much as one request may.
+                # Some tasks were already changed, so return their count instead of the error. The client gets the error
+                # with its next request.
+                break
+            # Stop after the last page. Also stop if a page with a filter has changed no task, because searching for
+            # that page has used up the scanning budget of one request.
             if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET
@@ -169,8 +172,8 @@ class _Action:
         if not (self._request.force or is_done_queue(page.query.queue)):
             rows = [row for row in rows if row.kind != WORKFLOW]
             if self._request.group:
-                # Also skip the children whose workflows still await them. The group's workflows are kept, and may have
-                # to undo these children.
+                # Workflows are skipped above, so also skip the children that a workflow still waits for. The workflow
+                # may have to undo their work.
                 rows = [row for row in rows if not owes_outcome(row.optional)]
         skipped = count - len(rows)
         reply.count += await (self._preview(rows) if self._request.dry_run else self._apply(rows))

@@ -1,8 +1,10 @@
 """List and count jobs by function and state, from the tasks and the counts of their queues.
 
-A listing is a sequence of *scans*, each of one queue. A cursor is ``TIME:PASS:POSITION:QUEUE``: the ``before`` of an
-action or the ``since`` of a list, as of the first page, and the scan at which the next page begins. Every page lists
-the queues again, because they can come and go.
+A listing scans one queue after another, in one or more passes over the queues. Its cursor has the form
+``TIME:PASS:POSITION:QUEUE``. The last three fields say where the next page begins. ``TIME`` keeps the time filter of
+the first page: ``before`` for a cancel or requeue, and ``since`` for a list.
+
+Every page looks up the queues again, because queues can appear and disappear.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,7 +30,7 @@ from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
-"""Executes the verb with this name."""
+"""A function ``call(client, name, request)`` that executes an API request, and returns the log index and reply."""
 States: TypeAlias = Sequence[wire.JobState]
 
 MAX_QUEUES: Final = 100_000  # the most queues that a path may select
@@ -60,7 +62,7 @@ class Cursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Cursor":
-        """Return the cursor for a text that has the pattern of ``JobFilter.cursor``, and is not empty."""
+        """Parse a cursor of the form ``TIME:PASS:POSITION:QUEUE``. The text must already have been validated."""
         time, pass_number, position, queue = text.split(":", 3)
         return cls(int(time), int(pass_number), position, queue)
 
@@ -75,7 +77,10 @@ class _Scan(NamedTuple):
 
 
 def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
-    """Return whether a task matches the fields of ``wire.TaskFilter``. This mirrors ``TaskFilter.may_select``."""
+    """Return whether a task matches a filter's group, origin, error, key prefix and time.
+
+    Keep this consistent with ``TaskFilter.may_select``, which applies the same filter in the backend.
+    """
     return (
         selection.group in (UNSET, task.group)
         and selection.origin in (UNSET, task.origin)
@@ -142,7 +147,8 @@ class Listing:
                 position = FIRST_PAGE
                 scans.pop()
             elif any(self._filter) and not tasks:
-                # The search has scanned as much as one request may, without a match.
+                # The search has used up one request's scanning budget without a match. Stop, and let the client
+                # continue from the cursor.
                 break
         if not scans:
             return found, None
@@ -181,8 +187,9 @@ class Listing:
             name = self._selection.queue
             path = self._selection.path or (UNSET if name and "*" in name else name)
             request = FailuresRequest(path=path, limit=_MAX_FAILURES)
-            # Read with the node's permissions, because a policy agent cannot grant this query. That reveals nothing,
-            # because the result only selects among the queues that the client may read.
+            # Read with unrestricted permissions, because a client whose permissions come from a policy agent cannot run
+            # this query. Nothing leaks, because the result is only used to choose among queues that the client may
+            # read.
             reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
             _, reply = await self._call(reader, "failures", request)
             with_failures = {failure.queue for failure in reply.failures}
@@ -257,8 +264,9 @@ async def jobs(
     """Return a page of the jobs that match a filter."""
     states = (document.state,) if document.state else _ALL_STATES
     cursor = Cursor.parse(document.cursor) if document.cursor else Cursor(document.since)
-    # Keep the first page's ``since`` for all pages. A client may compute a later time from "2d" for each page, and the
-    # backend would restart its search for each new filter.
+    # Use the first page's ``since``, which the cursor stores, for all pages. A client that converts a relative time
+    # such as "2 days ago" sends a new ``since`` with each page, and the backend restarts its search whenever the filter
+    # changes.
     listing = Listing(call, client, replace(document, since=cursor.time), document.text)
     tasks, following = await listing.page(
         [states], cursor, document.limit, with_values=not document.omit_values

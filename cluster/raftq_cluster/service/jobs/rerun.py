@@ -1,7 +1,8 @@
 """Carry out the verb ``rerun``: enqueue a copy of an ended job, from its task or from its record in the history.
 
-It reads and modifies with the client's own permissions. The fingerprint is that of the request, so a retry gets the
-first outcome even if its source has changed or is gone.
+All reads and writes use the client's own permissions. The idempotency fingerprint is computed from the request, not
+from the new job. So a retry gets the outcome of the first attempt, even if the original job has since changed or been
+deleted.
 """
 
 from typing import Final
@@ -38,8 +39,8 @@ async def rerun(
     except Refusal as error:
         if request.dry_run or not request.idempotency_key or error.problem().retryable:
             raise
-        # This may be the retry of a request that has succeeded. Send a probe to look up its stored outcome before
-        # raising the error.
+        # This may be a retry of a request that has already succeeded. So before raising the error, send a no-op
+        # modification (a probe) with the same idempotency key, which returns the stored outcome if there is one.
         refusal = error
         document = rules.probe(request.id)
     document.claimant = request.claimant

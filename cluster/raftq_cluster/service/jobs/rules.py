@@ -1,7 +1,7 @@
 """Decide what a cancellation or a requeue does to one task. Pure.
 
-This is the code for the columns "cancel" and "requeue" of the manual's table "What each action does in each state". The
-state machine refuses some requeues as well, such as that of a job whose key a later one has taken.
+This implements the columns "cancel" and "requeue" of the manual's table "What each action does in each state". The
+state machine can still refuse a requeue, for example if a newer job has taken the job's key.
 """
 
 from typing import Final, NamedTuple
@@ -44,9 +44,9 @@ def refused(id_: str, detail: str, *, needs_fork: bool = False) -> Plan:
 
 
 def probe(id_: str) -> wire.ModifyRequest:
-    """Return a modification that cannot succeed.
+    """Return a modification that always fails, and so changes nothing.
 
-    With an idempotency key, it finds the outcome of an earlier request.
+    Send it with an idempotency key to get the stored outcome of an earlier request with that key.
     """
     return wire.ModifyRequest(depends=[wire.Target(id=id_, version=IMPOSSIBLE_VERSION)])
 
@@ -57,9 +57,9 @@ def function_of(task: wire.Task) -> str:
 
 
 def likeness(task: wire.Task) -> object:
-    """Return a key that is equal for tasks that need the same plan.
+    """Return a grouping key: tasks with equal keys are cancelled or requeued alike, so they can be batched.
 
-    Return None if the task needs its own plan, because that depends on other tasks or on further data.
+    Return None if a task cannot be batched, because its treatment depends on other tasks or on further data.
     """
     if task.claimant or task.after or task.parent or task.cancelled or task.kind == "workflow":
         return None
@@ -74,7 +74,9 @@ def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     """
     if not task.claimant:
         return wire.ModifyRequest(claimant=claimant)
-    if claimant == task.claimant:  # for example, a step cancels its own workflow
+    # The caller is the worker that holds the task, as when a step cancels its own workflow. Add a suffix to its name,
+    # so that the change is not attributed to the holder.
+    if claimant == task.claimant:
         name = claimant.encode()[: _MAX_CLAIMANT_BYTES - len(_PROXY)]
         claimant = name.decode(errors="ignore") + _PROXY
     return wire.ModifyRequest(claimant=task.claimant, by=claimant)
@@ -85,9 +87,9 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
     if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
     modification = acting_on(task, request.claimant)
-    # Delete a plain task, because its worker stops only when the task is gone. But cancel anything that may be a job: a
-    # job looks like a plain task until a worker has declared its function, and its dependents would take its deletion
-    # for a success.
+    # A plain task (not a job) is deleted, because its worker stops only when the task is gone. A job must be cancelled
+    # instead, because its dependents would treat a deletion as a success. Until a worker has declared its function, a
+    # job looks like a plain task. So when in doubt, cancel.
     may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
     if task.kind or task.key or task.after_needs or may_be_job:
         change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
@@ -98,7 +100,10 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
 
 
 def cancel_requested(workflow: wire.Task) -> api.ActionResult:
-    """Return the result for a workflow that has started, whose cancellation the state machine delivers to its inbox."""
+    """Return the result of cancelling a workflow that has started.
+
+    Such a workflow does not end at once. It receives the cancellation as a message, which a worker must process.
+    """
     worker = (
         "a worker with compatible code" if workflow.reason_code == "incompatible" else "a worker"
     )
@@ -112,7 +117,7 @@ def cancel_requested(workflow: wire.Task) -> api.ActionResult:
 def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
     """Return the plan to requeue a task. If the task has ended, it must have been read with its ``job_header``.
 
-    For a workflow, the caller must also check that a step would run.
+    For a workflow, the caller must also check ``requeue_refusal``, which says whether a requeue would run any step.
     """
     own = function_of(task)
     queue = request.to or own
@@ -124,10 +129,11 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
             task.id, f"the job {task.id} cannot be requeued: its function has not ended yet"
         )
     if task.cancelled and task.state == "failed":
-        # Refuse a failed child, because its workflow may already have compensated for the failure.
+        # This is a failed child of a workflow. Do not requeue it, because the workflow may already have reacted to the
+        # failure by undoing its work.
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
-    # Leave a task alone if it has not failed. A workflow with a failing step is requeued even if it is ready: an inbox
-    # message may have woken it, while the step still waits for its retry.
+    # Leave a task alone if it has not failed. A workflow with ``step_failed`` counts as failed even in the state
+    # "waiting": a message may have woken the workflow, while its failed step still waits for a retry.
     if task.state in ("blocked", "running") or (
         task.state in ("waiting", "suspended")
         and queue == task.queue
@@ -136,8 +142,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return unchanged(
             task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
         )
-    # Keep the claim count, which shows that the job has started, so that its ``expires`` no longer applies. Reset the
-    # count only in an SQS queue, whose redrive policy would otherwise dead-letter the task again.
+    # Normally keep the task's claim count. It shows that the job has started once, so that the job cannot expire. In an
+    # SQS queue, reset the count, because the redrive policy would otherwise dead-letter the task again.
     change = wire.Change(
         id=task.id,
         version=task.version,

@@ -1,7 +1,8 @@
 """Complete and read jobs for clients in other languages, so that they need not know how a job is stored.
 
-``raftq.jobs.job_state`` describes that. A completion is short for a change with ``complete``, which the state machine
-resolves. Values stay undecoded, so that numbers keep their precision.
+``raftq.jobs.job_state`` describes how a job is stored. A *completion* in a request is shorthand for a change with
+``complete=True``, from which the state machine works out how to end the job. JSON values are not decoded, so that
+numbers keep their precision.
 """
 
 import re
@@ -22,7 +23,7 @@ _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 
 
 def completions_as_changes(document: wire.ModifyRequest) -> wire.ModifyRequest:
-    """Return the request with each completion as a further change.
+    """Return a copy of the request in which the ``completions`` are converted and appended to ``changes``.
 
     Raises:
         Refusal: ``invalid``.
@@ -93,7 +94,7 @@ def data_bytes(task: wire.Task) -> int:
 
 
 def arguments_in(value: bytes | Raw) -> Raw:
-    """Return a job's value if it is a JSON object. Any other value has no arguments."""
+    """Return a job's arguments: its value if that is a JSON object, and otherwise ``{}``."""
     return Raw(value if _OBJECT_START.match(memoryview(value)) else b"{}")
 
 
@@ -105,7 +106,7 @@ def without_outcome(header: bytes | Raw) -> Raw | UnsetType:
 
 
 def fields_of(text: bytes | Raw) -> dict[str, Raw]:
-    """Return the fields of a JSON object. Any other value has none."""
+    """Return the fields of a JSON object, or {} if the text is not a JSON object."""
     try:
         return _decode_object(text)
     except MsgspecError:

@@ -1,6 +1,7 @@
 """Decode, build and render documents with large values in a thread, so that they do not block the event loop.
 
-One copy of 16 MB takes about 20 ms, and a request needs several. The loop can run between any two of them.
+Copying a value of 16 MB takes about 20 ms, and a request makes several copies. If a thread makes them, the event loop
+can run between the copies.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,26 +26,28 @@ from raftq_cluster.service.refusals import over_limit, refusal_of, refusal_of_do
 
 T = TypeVar("T")
 
-# The fields of requests that have values, and the lists of parts with such fields.
+# ``_VALUE_FIELDS`` are the request fields that can hold large data. ``_PART_LISTS`` are the lists in a request whose
+# items can have these fields.
 _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
-# How many parts of each list have their values measured. Further parts count against ``max_envelope_bytes``.
+# How many items at the start of each list have their values exempted from ``max_envelope_bytes``. Any further items
+# count against that limit with their full size.
 _COUNTED_PARTS: Final = 1_000
 
 NO_ROOM: Final = NotDone(
     UNKNOWN,
     "too many responses have not been read yet (max_sending_bytes): retry the claim with its idempotency key",
 )
-"""The outcome that replaces a large claim's result if the tenant has too many unread responses.
+"""The error that a client gets instead of large claimed tasks, if its token has too many unread responses.
 
-Delaying the response instead would keep its values in memory.
+The response is dropped rather than delayed, because a delayed response would keep its values in memory.
 """
 
 
 class _Builder(NamedTuple):
-    """A ``requests.Builder`` for one thread. The service's source of ids is not thread-safe."""
+    """A ``requests.Builder`` with its own id generator, because the service's generator is not thread-safe."""
 
     limits: Limits
     new_id: Callable[[], str]
@@ -112,7 +115,7 @@ async def build(
     *,
     is_large: bool,
 ) -> T:
-    """Call a verb's function ``build``. For a large request, call it in a thread."""
+    """Call ``function`` to convert a request document to operations. For a large request, call it in a thread."""
     if not is_large:
         return function(service, document)
     run = partial(function, _Builder(service.limits, id_source()), document)
@@ -120,7 +123,7 @@ async def build(
 
 
 def claimed_bytes(outcomes: Sequence[Outcome]) -> int:
-    """Return the size of the values in the claims among some outcomes."""
+    """Return the total size of the data of all tasks that were claimed in ``outcomes``."""
     size_bytes = 0
     for outcome in outcomes:
         if isinstance(outcome, Claimed):
@@ -130,10 +133,10 @@ def claimed_bytes(outcomes: Sequence[Outcome]) -> int:
 
 
 async def render(service: ServiceApi, outcomes: Sequence[Outcome], function: Callable[[], T]) -> T:
-    """Call a function that renders outcomes.
+    """Call ``function``, which converts ``outcomes`` to a response.
 
-    If they have large claimed values, call it in a thread, and count the values against the quota for unread responses
-    meanwhile.
+    If the outcomes include claimed tasks with large values, call the function in a thread. While it runs, these values
+    count against the tenant's quota for unread responses.
 
     Raises:
         Refusal: as the function; ``outcome_unknown``, see ``NO_ROOM``.

@@ -24,7 +24,8 @@ BATCH_ROWS: Final = 1_000
 # Data up to this size is decoded on the event loop, because that takes a few milliseconds at most.
 QUICK_BYTES: Final = 16 * 1024
 CHUNK_BYTES: Final = 256 * 1024
-# A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
+# ``encoded`` estimates a reply's size from its first items. One large first item can make that estimate a thousand
+# times too high, so it is capped at this size.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
 
 
@@ -42,7 +43,9 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 async def compute(
     client: ServiceApi, size_bytes: int, function: Callable[[], Converted]
 ) -> Converted:
-    """Call a pure function that decodes ``size_bytes`` of a client's data. Above ``QUICK_BYTES``, use a thread.
+    """Call ``function``, which decodes ``size_bytes`` of a client's data, and return its result.
+
+    If the data exceeds ``QUICK_BYTES``, the function runs in a thread, so it must have no side effects.
 
     Raises:
         Refusal: as :func:`holding`.
@@ -55,7 +58,9 @@ async def compute(
 
 @contextmanager
 def holding(client: ServiceApi, size_bytes: int) -> Iterator[None]:
-    """Count ``size_bytes`` against the client's quota for unread responses during the context, unless that is small.
+    """Charge ``size_bytes`` to the client's quota for unread responses until the context exits.
+
+    Sizes up to ``CHUNK_BYTES`` are not charged.
 
     Raises:
         Refusal: ``too_busy``: the client has used its quota of ``max_sending_bytes``.
@@ -75,7 +80,8 @@ def holding(client: ServiceApi, size_bytes: int) -> Iterator[None]:
 async def encoded(reply: Reply, unread: Reservation) -> list[bytes]:
     """Encode a reply as a list of chunks, usually just one.
 
-    ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
+    ``unread`` is this reply's reservation in the quota for responses that the client has not read yet. Pass an empty
+    reservation. On return, it holds the reply's size.
 
     Raises:
         Refusal: ``too_busy``: the reply's estimated size exceeds the client's quota of ``max_sending_bytes``.
@@ -92,8 +98,8 @@ async def encoded(reply: Reply, unread: Reservation) -> list[bytes]:
         if chunks:
             await asyncio.sleep(0)
         size += len(chunk)
-        # Reserve the estimated total size early. Otherwise many long replies could begin, and none have the capacity to
-        # finish.
+        # Extrapolate the reply's total size, and reserve that much of the quota now. If each chunk were reserved
+        # separately, many long replies could use up the quota together, and none of them could finish.
         expected = max(size, min(size * item_count // encoded_count, _MAX_ESTIMATE_BYTES))
         if expected > unread.amount:
             unread.grow(expected - unread.amount)
@@ -112,9 +118,9 @@ def drain_chunks(chunks: list[bytes], unread: Reservation) -> Iterator[bytes]:
 
 
 def _long_list_field(reply: Reply) -> str:
-    """Return the name of the reply's first list of two or more items, or "".
+    """Return the name of the reply's first field that is a list of two or more items; "" if there is none.
 
-    Even such a short list is encoded in chunks, because each item can have a large value.
+    The caller encodes that list in chunks. Two items are enough to need that, because each can be large.
     """
     for name in reply.__struct_fields__:
         value = getattr(reply, name)
@@ -141,7 +147,7 @@ def _encode_chunks(reply: Reply, name: str) -> Iterator[tuple[bytes, int]]:
 
 
 def _around_items(reply: Reply, name: str) -> tuple[bytes, bytes]:
-    """Return the encoded reply up to the first item of its list ``name``, and from after the last item."""
+    """Return the JSON text of a reply before and after the items of its list field ``name``."""
     key = encode(name)
     without_items = encode(replace(reply, **{name: []}))
     before, _, after = without_items.partition(key + b":[]")

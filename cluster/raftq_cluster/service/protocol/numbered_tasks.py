@@ -12,7 +12,8 @@ from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol.requests import Builder, check_value
 
-_CLAIMS_CACHED: Final = 256  # a worker sends the same ``deq`` again and again
+# The size of the cache of ``deq`` operations. Caching pays because a worker repeats the same request.
+_CLAIMS_CACHED: Final = 256
 
 # TaskQ's own error texts, which the text server and the TaskQ dialect send word for word.
 NO_TASK: Final = "taskq: no task in queue"
@@ -46,7 +47,8 @@ def deq(queue: str) -> op.Claim:
 def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.Settle:
     """Build the ack, touch or nack of the task with this integer id. Refuses an invalid queue name."""
     check_queue(queue)
-    # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
+    # Clamp the id to ``MAX_NUMBER``, the largest number that the log can store. No task has an id that large, so the
+    # request still finds no task.
     if serial > MAX_NUMBER:  # noqa: PLR1730 - a call of min costs as much as the rest
         serial = MAX_NUMBER
     return dialect.Settle(

@@ -52,10 +52,10 @@ decode_headers = json.Decoder(wire.Headers).decode
 def task_document(
     row: TaskRow, *, with_value: bool, claimed_at: int = 0, now_ms: int = 0
 ) -> wire.Task:
-    """Return the document for a task.
+    """Convert a task's row to its response document.
 
-    A read passes the log time as ``now_ms``, which adds ``state`` and ``function``. Claims and modifications do not,
-    because they are frequent, and their callers know both.
+    The fields ``state`` and ``function`` are set only if ``now_ms`` is given. Reads pass it. Claims and modifications
+    omit it for speed, because their clients do not need these fields.
     """
     # Assigning the fields is faster than passing keywords, which msgspec must look up (``scripts/bench jobs``).
     task = wire.Task(id=row.id, version=row.version, queue=row.queue, at=row.at)
@@ -69,7 +69,7 @@ def task_document(
     task.modified = row.modified
     task.origin = row.origin
     task.kind = wire.KINDS[row.kind] if row.kind else UNSET
-    if row.err:  # ``error`` is the masked first line of ``err``, by which failures are grouped
+    if row.err:  # ``error`` groups failures: the first line of ``err``, variable parts masked
         task.err = row.err
         task.error = mask_error(first_line(row.err))
     if row.after or row.group:
@@ -134,7 +134,8 @@ async def logs_document(logs: LogsRead) -> task_logs.LogsReply:
     async def page_document(page: LogPage) -> task_logs.LogPage:
         records = await convert_rows(records_of(page), record_document)
         if sum([len(chunk.value) for chunk in page.chunks]) > LARGE_BYTES:
-            # Yield to the event loop, because encoding the reply will copy these large values again.
+            # Reading these large values has blocked the event loop, and encoding the reply will block it again. Let
+            # other requests run in between.
             await asyncio.sleep(0)
         return task_logs.LogPage(
             start=page.start, end=page.end, position=page.position, records=records
@@ -150,7 +151,7 @@ async def logs_document(logs: LogsRead) -> task_logs.LogsReply:
 
 
 def _tasks(rows: Sequence[TaskRow], *, with_value: bool) -> list[wire.Task]:
-    if not rows:  # a common case, and faster than the comprehension
+    if not rows:  # shortcut: empty lists are common, and this avoids the comprehension's overhead
         return []
     return [task_document(row, with_value=with_value) for row in rows]
 
@@ -207,8 +208,8 @@ def render_modify_and_claim(index: int, outcomes: Sequence[Outcome]) -> wire.Mod
     modified, claimed = outcomes
     reply = wire.ModifyAndClaimReply()
     if isinstance(claimed, (Refused, NotDone)):
-        # If both parts have the same error, fail the whole request, so that proxies and metrics can see from the HTTP
-        # status that a node has no leader, for example.
+        # If the modification and the claim have the same error, such as a missing leader, fail the whole request.
+        # Proxies and metrics can then see the error in the HTTP status.
         if isinstance(modified, (Refused, NotDone)) and modified.code == claimed.code:
             raise refusal_of(modified, index)
         reply.claim_error = refusal_of(claimed, index).problem()
@@ -243,7 +244,7 @@ def render_claim_docs(index: int, outcome: Outcome) -> docs.ClaimDocsReply:
 
 
 def doc_document(row: DocRow, *, with_value: bool) -> wire.Doc:
-    """Return the document for a doc."""
+    """Convert the row of a stored doc to its form in API responses."""
     doc = wire.Doc(
         namespace=row.namespace,
         id=row.id,
@@ -279,7 +280,7 @@ def _embed_value(document: wire.Task | wire.Doc, value: bytes, encoding: int) ->
 
 def queue_document(stats: QueueStats) -> Queue:
     """Return the document for a queue's statistics."""
-    # Unlike the other fields that can be None, ``oldest_ready_at`` is always sent.
+    # Fields that are None are omitted from the response, except ``oldest_ready_at``, which is sent as null.
     document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
     document["kind"] = wire.KINDS[stats.kind] if stats.kind else UNSET
     del document["demand"], document["timeout_ms"], document["resumed_at"], document["is_external"]

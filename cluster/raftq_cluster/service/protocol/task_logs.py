@@ -1,7 +1,7 @@
-"""Check and convert the parts of a modification that write the logs of a task, and the JSON that goes with them.
+"""Validate and convert writes to a task's logs (journal, inbox and output stream), and related JSON values.
 
-A workflow copies signals and the results of its children into its journal. So they are limited here, where they enter,
-to what fits into an entry.
+A workflow copies signals and its children's results into its journal. So this module limits their size and nesting on
+arrival, to ensure that they will fit into a journal entry.
 """
 
 from typing import Final
@@ -18,21 +18,26 @@ from raftq_cluster.service.checks.names import check_id, check_queue, check_task
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal, over_limit
 
-# The most stream chunks in one modification. Each takes the state machine some microseconds.
+# The most chunks of output that one modification may append to streams. Each chunk costs the state machine some
+# microseconds, so this bounds the time for one modification.
 MAX_CHUNKS: Final = 2_000
 # A journal entry may exceed ``max_value_bytes`` by this much, so that a result of the maximum size fits beside the
 # entry's other fields.
 ENTRY_MARGIN_BYTES: Final = 2**20
 # A job's result may exceed ``max_value_bytes`` by this much, for the fields that wrap its value.
 RESULT_MARGIN_BYTES: Final = 64 * 2**10
-# The maximum size of a job's header without ``meta`` and ``progress``. Nodes have to decode the other fields.
+# The maximum size of a job's header, not counting its fields ``meta`` and ``progress``. The limit is low because nodes
+# must decode all the other fields.
 MAX_JOB_HEADER_BYTES: Final = 128 * 2**10
-# A result wraps a payload in up to three levels, as when the payload is a field of an error.
+# A result may be nested three levels deeper than a user's value, because it wraps that value, for example as a field of
+# an error.
 _MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3
 
 
 def log_parts_of(document: wire.ModifyRequest, limits: Limits) -> op.More:
-    """Return the appends, trims, posts and emits of a request.
+    """Validate and convert the parts of a modify request that write task logs.
+
+    These are journal entries (``appends``), truncations (``trims``), signals (``posts``) and output (``emits``).
 
     Raises:
         Refusal: ``invalid`` or ``too_large``.
@@ -106,7 +111,10 @@ def check_payload_nesting(text: bytes, field: str) -> None:
 
 
 def status_of(status: Raw | UnsetType, path: str) -> bytes | None:
-    """Return the status of the change at ``path`` as JSON, or None if it has none. Raises as :func:`log_parts_of`."""
+    """Validate a change's ``status`` and return it as JSON, or None if it is unset.
+
+    ``path`` locates the change in the request, for errors. Raises the same errors as :func:`log_parts_of`.
+    """
     if isinstance(status, UnsetType):
         return None
     text = _json_of(status, f"{path}.status")
@@ -115,9 +123,12 @@ def status_of(status: Raw | UnsetType, path: str) -> bytes | None:
 
 
 def job_header_of(header: Raw, path: str, limits: Limits) -> bytes:
-    """Return the ``job_header`` of the part at ``path`` as it is stored. Raises as :func:`log_parts_of`."""
-    # Limit the header so that the task fits into a message between nodes, even with a value and a result of the maximum
-    # size.
+    """Validate the ``job_header`` of an insert or change, and return the bytes to store.
+
+    ``path`` locates that part in the request, for errors. Raises the same errors as :func:`log_parts_of`.
+    """
+    # A whole task must fit into one message between nodes. So the header gets only the room that is left beside a value
+    # and a result of ``max_value_bytes`` each.
     room_bytes = 2 * (MAX_VALUE_BYTES - limits.max_value_bytes) + MAX_ENVELOPE_BYTES
     field = f"{path}.job_header"
     text = _object_of(header, field, min(limits.max_value_bytes, room_bytes))

@@ -1,10 +1,11 @@
 """Start one slow request in each iteration of the event loop, so that short requests run in between.
 
-A request is slow if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
+A request is slow if it blocks the loop for milliseconds, as a long list or a modification with many parts does. The
+right to start one such request is called a *slot*.
 
-The tenant of a request is the name of its client's token, and tenants are served round-robin. A tenant with
-``MAX_IN_PROGRESS`` requests in progress waits until one of them ends, because its entries in the log delay the later
-requests of all other clients. On a node without tokens, the only tenant is "", which has no such limit.
+Tenants (the names of the clients' tokens) are served round-robin. A tenant can have at most ``MAX_IN_PROGRESS`` slow
+requests in progress, because their log entries delay the requests of all other clients. On a node without tokens, the
+only tenant is "", which has no such limit.
 """
 
 import asyncio
@@ -18,8 +19,9 @@ from weakref import WeakValueDictionary
 from raftq_cluster.net.round_robin import RoundRobin
 from raftq_cluster.process_memory import wait_any
 
-MAX_IN_PROGRESS: Final = 4  # requests of one tenant between ``began`` and ``ended``
-# Threads that all tenants can use together. The rest of the event loop's pool is for snapshots and identity providers.
+MAX_IN_PROGRESS: Final = 4  # the most slow requests that one tenant can have in progress
+# The most threads that the requests of all tenants can use at once. The remaining threads of the event loop's pool stay
+# free for snapshots and for calls to identity providers.
 MAX_THREADS: Final = 2
 
 T = TypeVar("T")
@@ -34,8 +36,8 @@ class FairScheduler:
     def __init__(self) -> None:
         self._waiting = RoundRobin[str, Callable[[], None]]()
         self._in_progress: Counter[str] = Counter()
-        # Whether a slow request has to wait for a later iteration of the event loop. If so, ``_start_next`` is
-        # scheduled.
+        # True if no further slow request may start in this iteration of the event loop. While it is True, a call of
+        # ``_start_next`` is scheduled for the next iteration.
         self._is_taken = False
 
     def began(self, tenant: str) -> None:
@@ -49,13 +51,17 @@ class FairScheduler:
             self._close_slot()
 
     def schedule(self, tenant: str, start: Callable[[], None]) -> None:
-        """Schedule ``start`` to be called in one of the next slots."""
+        """Queue ``start``, to be called in a later iteration of the event loop when it is the tenant's turn."""
         self._waiting.add(tenant, start)
         if not self._is_taken:
             self._close_slot()
 
     async def wait_for_slot(self, tenant: str) -> None:
-        """Take the current slot if it is free and the tenant is below its limit; otherwise wait for a later one."""
+        """Wait until the tenant may start a slow request.
+
+        Return at once if no other slow request has started in this iteration of the event loop, and the tenant is below
+        ``MAX_IN_PROGRESS``.
+        """
         if self._is_taken or self._is_at_limit(tenant):
             slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.schedule(tenant, partial(_grant, slot))
@@ -82,7 +88,7 @@ class FairScheduler:
         asyncio.get_running_loop().call_soon(self._start_next)
 
     def _start_next(self) -> None:
-        """Give this slot to the first waiting tenant that is below its limit."""
+        """Start the request of the next waiting tenant that has fewer than ``MAX_IN_PROGRESS`` requests in progress."""
         start = self._waiting.take(must_wait=self._is_at_limit)
         if start is None:
             self._is_taken = False
@@ -90,8 +96,8 @@ class FairScheduler:
         try:
             start()
         finally:
-            # Schedule the next slot only after ``start``, so that the coroutine that ``start`` wakes can call ``began``
-            # first.
+            # ``start`` wakes a coroutine. Schedule the next ``_start_next`` only afterwards, so that this coroutine
+            # runs first and is counted as in progress.
             self._close_slot()
 
 

@@ -31,27 +31,30 @@ from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixC
 from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
-HEADROOM_DIVISOR: Final = 4  # work in progress can exceed ``max_stored_bytes`` by up to a quarter
+# Tasks that are already in progress may exceed a storage limit by a quarter, so that they can finish.
+HEADROOM_DIVISOR: Final = 4
 # How long the node shows a warning after a quota has refused an operation.
 WARNING_MS: Final = 60_000
-MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
-# With more caps than this, an operation carries only those of the prefixes that it writes.
+# Idempotency keys may use this much memory even if ``max_stored_bytes`` is lower.
+MIN_KEY_BYTES: Final = 256 * 2**20
+# A cap is a fixed storage limit for one queue prefix. If there are at most this many caps, an operation's header
+# carries all of them. Otherwise it carries only the caps of the prefixes that the operation writes to.
 MAX_CAPS_SENT: Final = 4
 
 
 class StorageQuotas:
-    """The storage limits of one node. Those of prefixes and tokens are off until :meth:`enable` is called."""
+    """The storage limits of one node. Quotas per queue prefix and per token apply only after :meth:`enable`."""
 
     def __init__(self, backend: Backend, max_stored_bytes: int) -> None:
         self._backend = backend
         self.max_key_bytes: Final = max(MIN_KEY_BYTES, max_stored_bytes)
-        """With this much memory in idempotency keys, the node is full."""
+        """The node refuses new tasks once its stored idempotency keys take this much memory."""
         self.is_enabled = False
         self._caps: dict[str, PrefixCap] = {}
         self._warns_until_ms = 0
 
     def enable(self, caps: Mapping[str, Cap]) -> None:
-        """Turn the quotas on, with these caps by prefix."""
+        """Turn the quotas on. ``caps`` maps a queue prefix to its fixed storage limits from the tokens file."""
         self.is_enabled = True
         self._caps = {
             prefix: PrefixCap(prefix, *[None if limit is None else _clamp(limit) for limit in cap])
@@ -67,7 +70,10 @@ class StorageQuotas:
             yield 'a prefix has reached its storage quota; see "Storage quotas" in docs/security.md'
 
     def first_over_quota(self, outcomes: Sequence[Outcome]) -> Refused | None:
-        """Return the first refusal for a prefix's quota, if there is one, and warn of it for a while."""
+        """Return the first outcome that was refused because a queue prefix is over its storage quota, or None.
+
+        After such a refusal, :meth:`warnings` yields a warning for ``WARNING_MS``.
+        """
         refused = next(filter(is_over_quota, outcomes), None)
         if refused is not None:
             self._warns_until_ms = self._backend.now_ms() + WARNING_MS
@@ -76,7 +82,7 @@ class StorageQuotas:
     def near_limits(self, load: Load, limits: Limits) -> list[StoreLimit]:
         """Return the limits on memory, disk and database that the requests in flight could reach.
 
-        With quotas, also return a limit if a prefix could reach its share of it.
+        If quotas are enabled, a limit also counts as near when one queue prefix could use up its share of the limit.
         """
         near = []
         margin = limits.max_receiving_bytes
@@ -85,14 +91,15 @@ class StorageQuotas:
         reserve = max_bytes // RESERVE_DIVISOR
         if self._is_near(used, max_bytes - used, reserve, margin):
             node = load.max_memory.node if max_bytes < limits.max_stored_bytes else ""
-            # Error texts have no limit here, so that a backlog of failing tasks can drain.
+            # ``limits_errors=False`` exempts error texts from the memory limit. Workers must be able to record failures
+            # on a full node, or a backlog of failing tasks could never drain.
             near.append(StoreLimit(
                 "max_stored_bytes", _clamp(max_bytes), node, _clamp(load.logical_bytes + max_bytes - used),
                 _clamp(max_bytes // HEADROOM_DIVISOR), limits_errors=False, reserve=self._reserve(reserve),
                 elsewhere=load.stored_bytes,
             ))  # fmt: skip
-        # The operators' disk reserve is as large as ``min_disk_free_bytes``. Work in progress may also use half of that
-        # minimum free space, so that a backlog can drain.
+        # ``min_disk_free_bytes`` also sets two margins. That much space is reserved for operators. And tasks in
+        # progress may exceed the disk limit by half that much, so that a backlog can drain.
         room = load.disk_room.size_bytes
         reserve = limits.min_disk_free_bytes
         if self._is_near(used + load.stored_bytes, room, reserve, margin):
@@ -120,7 +127,7 @@ class StorageQuotas:
     def with_ceilings(self, operation: Any, limits: Sequence[StoreLimit] = ()) -> op.Operation:
         """Add the applicable quotas to an operation's header. If the operation can store data, add ``limits`` too."""
         effects = EFFECTS.get(operation[KIND])
-        if effects is None:  # the node's own operations have no quota
+        if effects is None:  # an internal operation of the node, to which no quota applies
             return operation  # type: ignore[no-any-return] # any operation
         header = op.header_of(operation)
         has_quota = self.is_enabled and header.token and not header.is_operator
@@ -136,10 +143,10 @@ class StorageQuotas:
         return op.replace_header(operation, header)  # type: ignore[no-any-return] # any operation
 
     def _caps_for(self, operation: op.Operation) -> tuple[list[PrefixCap], list[str] | None]:
-        """Return ``Ceilings.caps`` and ``Ceilings.prefixes`` for an operation.
+        """Return the per-prefix storage limits (caps) to put into an operation's header, and the prefixes they cover.
 
-        Return all caps if there are few, or if the operation's prefixes are unknown, as for a task whose insert is
-        still in flight.
+        Normally, only the caps of the prefixes that the operation writes to are returned. All caps are returned, with
+        None for the prefixes, if there are few caps or if the operation's prefixes cannot be determined yet.
         """
         growth = self._backend.growth(operation) if len(self._caps) > MAX_CAPS_SENT else None
         if growth is None or not growth.is_complete:
@@ -148,18 +155,19 @@ class StorageQuotas:
         return caps, [*growth.by_prefix]
 
     def refusal_now(self, operation: op.Operation) -> Refused | None:
-        """Check an operation from :meth:`with_ceilings` against this node's state.
+        """Return a refusal if an operation would exceed its storage limits, judging by this node's current state.
 
-        Return a refusal if it does not fit.
+        The operation must come from :meth:`with_ceilings`, which adds these limits to its header.
         """
         header = op.header_of(operation)
         growth = self._backend.growth(operation)
         return exceeded(growth, Ceilings(*header.ceilings), is_operator=header.is_operator)
 
     def fitting(self, inserts: Sequence[op.Insert], limits: Limits) -> list[bool]:
-        """Return for each insert whether it fits into the quota of its prefix, after the earlier ones of that prefix.
+        """Return, for each insert, whether it fits into the storage quota of its queue prefix.
 
-        This is for inserts by SQL, which the state machine cannot refuse.
+        Earlier inserts in the list count against the quota too. This check is for tasks inserted by SQL, which must be
+        checked in advance because the state machine cannot refuse them.
         """
         near = self.near_limits(self._backend.load(), limits) if self.is_enabled else []
         if not (near or self._caps):

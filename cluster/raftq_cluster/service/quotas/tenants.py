@@ -22,21 +22,24 @@ from raftq_cluster.service.refusals import refusal_of
 
 NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
 RESERVE_DIVISOR: Final = 64  # 1/64 of each limit is reserved for operators
-MOST: Final = (7, 8)  # 7/8: for resources that normal clients may use heavily
-HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
+# The fraction of the available capacity that one tenant may take, as (numerator, denominator). ``MOST`` is for
+# resources that normal clients use heavily, and ``HALF`` for resources that they use little.
+MOST: Final = (7, 8)
+HALF: Final = (1, 2)
 # The memory limit for all requests of clients without a token. The same limit applies to their responses.
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
 MAX_SLOW_READS: Final = 4
-MAX_READ_JOURNAL_BYTES: Final = 16 * 2**20  # the memory of ``Quotas.read_journals``
+# The most memory for ``Quotas.read_journals``, the cache of partly read workflow journals.
+MAX_READ_JOURNAL_BYTES: Final = 16 * 2**20
 
 
 class Quota:
     """A limit on a resource that the tenants of a node share.
 
-    A tenant can use ``fraction`` of the capacity that the others leave. So capacity remains for the next tenant.
-    The exception is a tenant that holds nothing: it can take whatever is free, so that its first request always has a
-    chance.
+    A tenant can use only ``fraction`` of the capacity that the other tenants have left, so some always remains for the
+    next tenant. A tenant that holds nothing yet may take all free capacity, so that the fraction never blocks its first
+    request.
 
     Args:
         name: the name of the limit, for errors.
@@ -161,7 +164,7 @@ class Quotas:
 
     def __init__(self, limits: Limits) -> None:
         self.waiters = Quota("max_waiters", limits.max_waiters, "too many claims wait at this node")
-        # Requests that wait for one task to change. They are counted apart from the claims, with the same limit.
+        # For requests that wait for a task to change. It has the same limit as ``waiters``, but its own count.
         self.watches = Quota(
             "max_waiters", limits.max_waiters, "too many requests wait at this node"
         )
@@ -190,7 +193,7 @@ class Quotas:
             "too many responses without a token have not been read yet",
         )
         self.anonymous_budget = AnonymousBudget()
-        """The CPU time of the connections without a token, on all client ports."""
+        """Limits the total CPU time that connections without a token may use, across all client ports."""
         self.exports = Quota("max_exports", limits.max_exports, "other exports are running")
         self.slow_reads: dict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_SLOW_READS)
@@ -199,15 +202,15 @@ class Quotas:
         self.long_journals: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """For each tenant, a lock that lets only one request at a time load a long journal into memory."""
         self.journal_watches: dict[tuple[str, str, str], Any] = {}
-        """The journal readers that the senders of signals share, by tenant, function and workflow id."""
+        """Journal readers by tenant, function and workflow id, shared by requests that await a signal's outcome."""
         self.read_journals = Lru[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
-        """The saved progress of journal readers that have stopped, with the same keys as ``journal_watches``."""
+        """How far each stopped journal reader has read, so that the next reader of that workflow can resume there."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
         """Like ``read_scheduler``, for modifications with many parts and long batches of the text protocol."""
         self.thread_scheduler = ThreadScheduler()
-        """Translates large messages and interprets long journals in threads."""
+        """Runs slow work in threads, such as decoding large messages and long workflow journals."""
 
     def received_by(self, tenant: str | None) -> Quota:
         """Return the quota for the requests of a connection. ``tenant`` is None while it is unauthenticated."""

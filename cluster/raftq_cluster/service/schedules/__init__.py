@@ -1,5 +1,7 @@
-"""Store schedules and enqueue their runs. A schedule is a task in ``APP/raftq-schedules`` that is ready when it is due.
+"""Store schedules, and enqueue their runs.
 
-``stored`` has the task's value and its times, and ``runs`` decides what a due time does. ``scheduler`` applies that in
-the background, and ``verbs`` serves clients.
+Each schedule is stored as a task in the queue ``APP/raftq-schedules``. That task becomes ready when a run is due.
+
+``stored`` defines the task's value and computes run times. ``runs`` decides what to do when a schedule is due, and
+``scheduler`` does it in the background. ``verbs`` handles the requests of clients.
 """

@@ -32,7 +32,7 @@ from raftq_cluster.service.protocol.requests import Builder, as_run, modify_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.schedules.stored import NO_FIELDS, StoredSchedule
 
-MAX_RUNS: Final = 100  # the most open runs of one schedule that are read
+MAX_RUNS: Final = 100  # at most this many unfinished runs of one schedule are read
 # A schedule that is defined in code is deleted if no worker declares it for this long, because its function may have
 # been removed.
 UNDECLARED_MS: Final = 7 * DAY_MS
@@ -51,15 +51,20 @@ def task_key(queue: str, key: str) -> str:
 
 
 def open_runs(schedule: StoredSchedule) -> Tasks:
-    """Return the query for the open runs of a schedule."""
+    """Return the query for a schedule's runs that have neither ended nor failed."""
     return Tasks(schedule.queue, "", (), MAX_RUNS, omit_values=True, schedule=schedule.key)
 
 
 def advance(
     task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
 ) -> wire.ModifyRequest:
-    """Return the modification for a schedule that was just claimed. It sets the next time, and may insert a run."""
-    # Validate the stored schedule, because an import can store any value.
+    """Return the modification that handles a due schedule, whose ``task`` the scheduler has just claimed.
+
+    It stores the schedule's next due time. It also inserts a new run with the id ``run_id``, unless one of the
+    unfinished ``runs`` prevents that, or the new run would already have expired.
+    """
+    # Check that the schedule may enqueue into its target queue. It may come from an imported backup, whose schedules
+    # are not validated.
     _check_target(task, schedule)
     document = wire.ModifyRequest()
     now_ms = task.modified
@@ -131,16 +136,20 @@ def _check_target(task: wire.Task, schedule: StoredSchedule) -> None:
 def _gives_way(
     task: wire.Task, schedule: StoredSchedule, run: wire.Task, changes: list[wire.Change]
 ) -> bool:
-    """Return whether an open run allows a new run. If the open run must change, append that change to ``changes``."""
+    """Return whether a new run may be enqueued although the earlier ``run`` has not ended.
+
+    If the earlier run must be cancelled or made due now, append that change to ``changes``.
+    """
     is_workflow = run.kind == "workflow"
-    # A run is outdated if the schedule's arguments or options have changed since it was enqueued. So is a job that is
-    # older than the schedule, because it belongs to a deleted schedule with the same key.
+    # A run is outdated if the schedule's arguments or options have changed since the run was enqueued. A job that is
+    # older than the schedule is outdated too, because it belongs to a deleted schedule with the same key.
     is_outdated = (schedule.is_corrected and run.id == schedule.last_job) or (
         run.created < task.created and not is_workflow
     )
-    # A workflow that has started is never cancelled, because that would undo its steps.
+    # Treat an outdated workflow that has started as in progress, so that it is not cancelled below. Cancelling it would
+    # undo its completed steps.
     is_in_progress = is_workflow and run.claims > 0 and (is_outdated or not run.err)
-    # An open run that is "cancelled" is still held by its worker.
+    # Treat "cancelled" like "running": a cancelled run appears here only while its worker still holds it.
     if is_in_progress or run.state in ("running", "cancelled"):
         return schedule.overlap
     change = wire.Change(id=run.id, version=run.version)
@@ -158,7 +167,11 @@ def _gives_way(
 def _run_of(
     task: wire.Task, schedule: StoredSchedule, id_: str, expires_ms: int | None
 ) -> wire.Insert:
-    """Return the insert of a run. The function's record supplies its kind, and the options that the schedule lacks."""
+    """Return the insert that enqueues one run of a schedule.
+
+    The task's kind, and any option that the schedule does not set, are left unset. They default to what the job
+    function has declared.
+    """
     return wire.Insert(
         queue=schedule.queue,
         id=id_,

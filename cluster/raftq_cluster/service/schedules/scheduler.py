@@ -1,11 +1,13 @@
 """Enqueue the runs of due schedules, in the background.
 
-The leader claims a batch of schedules, reads their open runs, and submits one modification for each. That inserts the
-run and sets the next time at the claimed version, so no failover loses or repeats a run. With PostgreSQL, every node
-counts as the leader, and the claims divide the work. If a node dies, its batch is late by ``LEASE_MS``.
+The leader claims a batch of due schedules, and submits one modification for each. That modification atomically inserts
+the run and stores the next due time, and only if the schedule is unchanged since the claim. So a failover can neither
+lose nor repeat a run. With PostgreSQL, every node does this, and the claims divide the work. If a node dies, its batch
+is late by ``LEASE_MS``.
 
-Runs have no token, and count as new work in the quotas of their prefix. A schedule whose run is refused, or that this
-node cannot read, stays due: it gets the error, and is tried again. In a full store, nothing is claimed at all.
+Runs are enqueued without a token, but count against the storage quota of their queue prefix. If a run is refused, or
+this node cannot read a schedule, the error is stored in the schedule, which is tried again later. While the store is
+full, no schedules are claimed.
 """
 
 import asyncio
@@ -29,9 +31,11 @@ BATCH_SIZE: Final = 100
 LEASE_MS: Final = 5_000
 MAX_RETRY_MS: Final = 30_000
 CLAIMANT: Final = "raftq-scheduler"
-# How many schedules are handled in one iteration of the event loop. Evaluating a cron expression can take milliseconds.
+# The scheduler yields to the event loop after this many schedules, because evaluating one cron expression can take
+# milliseconds.
 _SLICE_SIZE: Final = 10
-# The most time that one batch counts as work. A slower batch was waiting for a leader or a database.
+# Under sustained load, the scheduler rests as long as each batch took, but at most this long. A slower batch was
+# waiting for the leader or the database, not using the CPU.
 _MAX_BATCH_S: Final = 1.0
 # How long the scheduler may work without resting, so that the many schedules that are due on the hour run at full
 # speed.
@@ -68,7 +72,8 @@ class Scheduler:
                 self.failure.clear()
             except Exception as error:  # noqa: BLE001 - the next batch tries again
                 self.failure.note_bug(error)
-            # After a burst, rest as long as each batch took. That leaves half of the event loop's time to clients.
+            # Once the scheduler has worked ``_BURST_S`` more than it has rested, rest as long as each batch took. That
+            # leaves half of the event loop's time to clients.
             batch_s = min(loop.time() - started_s, _MAX_BATCH_S)
             rest_s = max(
                 batch_s if excess_s > _BURST_S else 0, 0 if count == BATCH_SIZE else INTERVAL_S
@@ -83,7 +88,8 @@ class Scheduler:
 
     async def _run_batch(self) -> int:
         """Handle some of the due schedules, and return their number."""
-        # Give up during an outage or an import. Claimed schedules are tried again when their leases expire.
+        # The backend raises ``BackendError`` during an outage or an import. Abandon the batch then. Its schedules are
+        # claimed again when their leases expire.
         with suppress(BackendError):
             if queues := await self._due_queues():
                 claim = op.Claim(op.CLAIM, _HEADER, CLAIMANT, queues, LEASE_MS, BATCH_SIZE, False)
@@ -105,8 +111,8 @@ class Scheduler:
         if not (status.ready and status.leader == status.node) or self._service.is_full():
             return ()
         if not queues:
-            # Advance the log time, so that due schedules become ready. On an idle node without waiting claims, nothing
-            # else does.
+            # A delayed task becomes ready only when a log entry advances the state machine's clock. An idle node writes
+            # no entries, so write an empty one (a tick) to make the due schedules ready.
             await self._service.run([op.Tick()])
         return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
 
@@ -144,7 +150,8 @@ class Scheduler:
         return {run.id: run for run in found}
 
     async def _read(self, query: Tasks) -> list[TaskRow]:
-        # This node has applied the claim, so a stale read is new enough.
+        # There is no need to ask the leader. This node has just applied the scheduler's claim, so its state is recent
+        # enough.
         rows: list[TaskRow] = (await self._backend.read(query, stale=True)).value
         return rows
 
@@ -158,7 +165,8 @@ class Scheduler:
         task, *open_runs = [
             task_document(task_row, with_value=False, now_ms=now_ms) for task_row in (row, *found)
         ]
-        # Ignore an unrelated task that has reused the id of a deleted run.
+        # Keep only tasks that belong to this schedule. The last run may have been deleted, and an unrelated task may
+        # have reused its id.
         open_runs = [run for run in open_runs if run.schedule == schedule.key]
         document = runs.advance(task, schedule, open_runs, self._service.new_id())
         document.claimant = CLAIMANT

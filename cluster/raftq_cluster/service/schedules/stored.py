@@ -1,4 +1,4 @@
-"""The value of a schedule's task, and the time of its next run. Pure."""
+"""The stored form of a schedule, and the computation of its next run time. This module does no I/O."""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -21,7 +21,8 @@ NO_FIELDS: Final = Raw(b"{}")
 _Times = tuple[str, str, int, int | None, int | None]
 _times_of: Final = attrgetter("schedule", "timezone", "jitter_ms", "start", "end")
 _run_fields_of: Final = attrgetter("arguments", "meta", "keep_ms", "expires_ms", "history")
-# The headers of W3C Trace Context, Zipkin, Jaeger, OpenTracing, Sentry, Datadog, AWS and Google Cloud.
+# Matches the names of the tracing headers of W3C Trace Context, Zipkin, Jaeger, OpenTracing, Sentry, Datadog, AWS and
+# Google Cloud. These headers are ignored when two schedules are compared.
 _TRACE_HEADER: Final = re.compile(
     r"traceparent|tracestate|b3|x-b3-.*|uber-trace-id|ot-tracer-.*|sentry-trace|x-datadog-.*"
     r"|x-amzn-trace-id|x-cloud-trace-context",
@@ -36,8 +37,8 @@ class StoredSchedule(
 
     See ``ScheduleInfo`` for the fields. The group, the priority and the error are fields of the task itself.
 
-    A node does not read a value with an unknown field, because it would lose the field when it writes the value. An
-    import can store any value, so the fields that are copied to runs are validated here.
+    Decoding fails on an unknown field, because this node would lose that field when it wrote the schedule back.
+    Decoding also validates the fields that are copied to runs, because an imported backup can contain any value.
     """
 
     queue: str
@@ -74,7 +75,10 @@ class StoredSchedule(
         return _next_ms(_times_of(self), after_ms, seed, planned_after_ms)
 
     def _moved_previous_ms(self) -> int:
-        """Return the time of the previous run under this node's time zone rules, or -1 if they do not change it."""
+        """Return the previous run's time, corrected for this node's time zone data; -1 if no correction is needed.
+
+        The node that computed that time may have had different data. Without the correction, the run could repeat.
+        """
         if self.previous_due is None:
             return -1
         times = _parsed(_times_of(self))
@@ -87,7 +91,7 @@ class StoredSchedule(
         return replace(self, due=due, due_offset_ms=offset_ms)
 
     def advanced(self, now_ms: int) -> Self:
-        """Return a copy for which ``due`` has passed, and that is next due after ``now_ms``."""
+        """Return a copy that records the current ``due`` as the previous run, and is next due after ``now_ms``."""
         passed = replace(self, previous_due=self.due, previous_offset_ms=self.due_offset_ms)
         return passed.with_due(passed.next_ms(now_ms))
 
@@ -111,7 +115,7 @@ class StoredSchedule(
     ) -> Self:
         """Return a copy that takes over the state of ``stored``, the schedule that it replaces.
 
-        The copy has a next run even if it is paused.
+        That state includes the pause and the last run. The copy's ``due`` is computed even if the schedule is paused.
         """
         differs = (
             has_new_priority
@@ -137,16 +141,17 @@ class StoredSchedule(
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
-            # Recompute the time although the rule is unchanged. If the clock was once ahead, the stored ``due`` is too
-            # late, and the previous run may be in the future.
+            # The timing is unchanged, but recompute the next run anyway, and take the earlier of the two times. If the
+            # clock was once set ahead, ``stored.due`` is too late. For the same reason, ignore a previous run that lies
+            # in the future.
             previous_ms = stored.previous_due or -1
             next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
             return min(stored.due, next_ms or stored.due)
         has_same_jitter = self.jitter_ms == stored.jitter_ms
         before_plan_ms = stored.due - stored.jitter_ms - 1
         if (self.start or 0) <= stored.due <= min(now_ms, now_ms if self.end is None else self.end):
-            # Keep the run that is due, unless the new rule schedules the same run with another jitter, which could make
-            # it run twice.
+            # A run of the old schedule is due now, so normally keep it. The exception is if the new schedule has the
+            # same run with a different jitter (random delay). Keeping the old time could then enqueue that run twice.
             planned_ms = replace(self, jitter_ms=0).next_ms(before_plan_ms)
             if has_same_jitter or planned_ms is None or planned_ms > now_ms:
                 return stored.due
@@ -162,7 +167,8 @@ decode_schedule: Final = json.Decoder(StoredSchedule).decode
 
 def _without_trace(headers: dict[str, str]) -> dict[str, str]:
     """Return the headers without the trace context, which differs each time that a program sets a schedule."""
-    # Remove only Sentry's trace from the header ``baggage``. Its other members matter, and may name a tenant.
+    # The header ``baggage`` is a comma-separated list. Remove only its Sentry entries, because the other entries are
+    # application data, such as a tenant's name.
     members = [member.strip() for member in headers.get("baggage", "").split(",")]
     baggage = ",".join(member for member in members if not member.startswith("sentry-"))
     others = {name: value for name, value in headers.items() if not _TRACE_HEADER.fullmatch(name)}

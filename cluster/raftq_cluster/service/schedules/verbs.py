@@ -1,8 +1,8 @@
 """Carry out the verbs that read, set, pause, resume, trigger and delete schedules.
 
-Each verb checks the client's permissions, and then acts with the node's. It reads the schedule's task, writes it at
-that version, and starts over after a conflict. If the scheduler holds the task, the verb wins, and a run that is due
-stays due.
+Each request first checks the client's permissions, and then acts with the node's own permissions. It reads the task
+that stores the schedule, and writes it back if its version is unchanged. After a conflict, it starts over. A request
+can change a schedule even while the scheduler has claimed it, and a run that is due is not lost by that.
 """
 
 from collections.abc import Awaitable, Callable
@@ -36,12 +36,13 @@ from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
 from raftq_cluster.service.schedules import runs
 from raftq_cluster.service.schedules.stored import UNREADABLE, StoredSchedule, decode_schedule
 
-# The limit on a schedule's arguments is low because each run writes them again.
+# The limit on a schedule's arguments is low, because the whole schedule is written to the log again for every run.
 MAX_ARGUMENT_BYTES: Final = 16 << 10
 NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
 _MAX_SKEW_MS: Final = 10_000
-# The ids in probes, which record under an idempotency key why a request has changed nothing; see ``_Access.write``.
+# A request that changes nothing must still store its outcome under its idempotency key. It does so with a modification
+# that fails on purpose, on a doc with one of these ids. The id tells a retry why nothing changed.
 _REFUSED = "refused"
 _UNCHANGED = "unchanged"
 # Once the values in a reply reach this size, no further page of schedules is read.
@@ -70,7 +71,10 @@ class _Access:
         self.index = self.now_ms = 0
 
     async def require(self, *permissions: int, enqueues: bool = False) -> None:
-        """Require permissions on the app's schedules, and if the request ``enqueues``, ``insert`` on the function."""
+        """Raise ``forbidden`` unless the client has ``permissions`` on the queue that stores the app's schedules.
+
+        With ``enqueues``, the client also needs ``insert`` on the scheduled function's queue.
+        """
         needs = [(permission, self.queue) for permission in permissions]
         needs += [(INSERT, self._request.queue)] if enqueues else []
         if self._request.key == api.IN_CODE and permissions != (READ,):
@@ -85,8 +89,9 @@ class _Access:
         self.task = next(iter(reply.tasks), None)
         now_ms = (await self._client.read(Time(), stale=True)).value
         modified = self.task.modified if self.task else 0
-        # Use the task's time if it is later than this node's, because another shard's clock may be ahead. Without
-        # shards, ignore a much later time: it was imported from a cluster whose clock was wrong.
+        # The schedule may be stored on another shard, whose clock is ahead. So use the task's ``modified`` as the
+        # current time if it is later than this node's clock. Without shards, ignore a ``modified`` far in the future,
+        # because it must have been imported from a cluster with a wrong clock.
         is_imported = not self._client.shards and modified > now_ms + _MAX_SKEW_MS
         self.now_ms = now_ms if is_imported else max(now_ms, modified)
 
@@ -111,8 +116,8 @@ class _Access:
 
         Return None if nothing was applied.
 
-        If ``plan`` refuses or has nothing to change, a probe stores that under the idempotency key, or finds the
-        outcome of an earlier attempt. Otherwise a retry could undo a later request.
+        If ``plan`` raises a refusal or has nothing to change, that outcome is still recorded under the idempotency key,
+        with :meth:`_probe`. Otherwise a late retry could take effect, and undo a newer request.
         """
         request = self._request
         assert isinstance(request, api.ScheduleRequest)
@@ -153,9 +158,10 @@ class _Access:
         return checked(outcome, self.index, Modified)
 
     def _probe(self, id_: str) -> wire.ModifyRequest:
-        """Return a modification that cannot succeed, like ``rules.probe``.
+        """Return a modification that always fails, which only records an outcome under an idempotency key.
 
-        It depends on a doc instead of a task, so that the doc's namespace routes it to the schedule's shard only.
+        Unlike ``rules.probe``, it depends on a doc instead of a task. The doc's namespace routes the modification to
+        the shard that has the schedule.
         """
         doc = wire.DocDepend(namespace=self.queue, id=id_, version=rules.IMPOSSIBLE_VERSION)
         return wire.ModifyRequest(doc_depends=[doc])
@@ -179,7 +185,8 @@ async def set_schedule(
     if client.shards and prefix_of(request.queue) != prefix_of(access.queue):
         detail = f"with shards, a scheduled function needs an app: write /APP{request.queue}"
         raise Refusal("invalid", detail, field="queue")
-    # Wait for a time slot, because evaluating a cron expression that rarely matches takes milliseconds.
+    # Queue behind other slow requests, because evaluating a cron expression that rarely matches blocks the event loop
+    # for milliseconds.
     await client.wait_for_slot()
     wanted = planned = _requested(request, client.tenant.removeprefix(UNLIMITED))
 
@@ -200,8 +207,8 @@ async def set_schedule(
                 access.found()[1], access.now_ms, has_new_priority=task.priority != request.priority
             )
         if planned.paused:
-            # Keep a paused schedule that is defined in code even if it has no further run. A deploy can extend it, and
-            # the operator's pause must still apply then.
+            # A schedule without further runs is normally deleted. Keep it if it is paused and defined in code, because
+            # a later deploy can add runs, and the operator's pause must still apply then.
             stays = bool(planned.due) or request.key == api.IN_CODE
             planned = replace(planned.with_due(None), paused=stays)
         if (task.value, task.priority) == (Raw(json.encode(planned)), request.priority):
@@ -213,7 +220,7 @@ async def set_schedule(
 
 
 def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
-    """Return the request's schedule, without a next run. The two types use the same names for their fields."""
+    """Validate a request, and copy its fields to a ``StoredSchedule`` by name. ``due`` is left unset."""
     size = sum(len(value) for value in (request.arguments, request.meta) if value is not UNSET)
     size += len(json.encode(request.headers)) if request.headers else 0
     if size > MAX_ARGUMENT_BYTES:
@@ -227,7 +234,7 @@ def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
             json.decode(fields[name] or b"{}", type=dict)
         except UNREADABLE as error:
             raise Refusal("invalid", f"{name}: {error}", field=name) from None
-        # Compact, so that other spacing does not count as new arguments.
+        # Remove whitespace from the JSON, so that a mere change of formatting does not count as changed arguments.
         fields[name] = Raw(json.format(fields[name] or b"{}", indent=-1))
     return StoredSchedule(
         **{name: value for name, value in fields.items() if value is not UNSET}, set_by=set_by
@@ -246,7 +253,8 @@ async def pause_or_resume(
     async def plan() -> wire.ModifyRequest | None:
         task, schedule = access.found()
         if schedule.paused == reply.paused:
-            # Leave the schedule unchanged, because recomputing its time would drop an overdue run.
+            # The schedule is already in the requested state. Do not recompute its due time, because that would drop an
+            # overdue run.
             reply.due = schedule.due
             return None
         reply.due = None if reply.paused else schedule.next_ms(access.now_ms)
@@ -322,7 +330,8 @@ async def list_schedules(
     path = paths.name_of(request.path)
     position, _, first = request.cursor.partition(":")
     index, queues = await queues_under(call, client, request.path)
-    # If ``path`` names a function, its schedules are in this queue of its app, which is not below ``path``.
+    # Schedules are stored per app. So if ``path`` names a function, such as "/shop/mail", also search
+    # "/shop/raftq-schedules", which is not below that path.
     beside = schedules_queue(path)
     queues += (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
     names = sorted(
@@ -356,7 +365,10 @@ async def list_schedules(
 
 
 def _infos_of(tasks: list[wire.Task]) -> list[api.ScheduleInfo]:
-    """Return the schedules that this node can read. The others are reported as problems when they are due."""
+    """Decode the schedules that these tasks store.
+
+    Unreadable schedules are skipped. They show up in the list of problems once they are due.
+    """
     infos = []
     for task in tasks:
         with suppress(*UNREADABLE):

@@ -1,1 +1,1 @@
-"""The verbs for workflows, built from reads and ``modify``. ``rules``, ``status`` and ``timelines`` are pure."""
+"""Handle API requests about workflows. The modules ``rules``, ``status`` and ``timelines`` do no I/O."""

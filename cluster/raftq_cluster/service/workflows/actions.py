@@ -1,11 +1,11 @@
 """Start, signal, fork and read workflows for clients that know nothing of how they are stored.
 
-``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. The other verbs
-check the client's permission on the workflow function, and then work on its queues with the node's own. That work
-consists of other verbs, which makes it the same on each backend and through shards.
+``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. A fork or a read
+first checks the client's permission on the workflow function, and then uses the node's own permissions. They are built
+from simpler requests, so they behave the same on every backend, with or without shards.
 
-Clients write journals, so every reader goes through :meth:`Store.interpret` or ``compute``. They bound the
-input, and keep all but a little work off the event loop.
+Journals are written by clients, and so are not trusted. Always read them through :meth:`Store.interpret` or
+``compute``, which bound the input, and move slow decoding to a thread.
 """
 
 import re
@@ -56,7 +56,7 @@ from raftq_cluster.service.workflows.rules import (
 from raftq_cluster.service.workflows.timelines import add_timeline
 
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
-"""Executes the verb with this name, with values in JSON."""
+"""A function ``call(client, name, request)`` that executes an API request, and returns the log index and reply."""
 
 MAX_TRIES: Final = 20  # how often a fork is tried if the original workflow keeps changing
 _ID_BYTES: Final = 10
@@ -64,8 +64,8 @@ _ID_BYTES: Final = 10
 # The most unfinished children whose tasks are read for a timeline.
 _MAX_OPEN_CHILDREN: Final = 1_000
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
-# The most bytes and entries that are read from one journal. The journals that workers write stay below these limits,
-# even with their reserve for compensations.
+# The most bytes and entries that are read from one journal. They are 1.5 times the limits that workers enforce, because
+# a workflow may exceed those limits somewhat while it undoes its steps.
 MAX_READ_BYTES: Final = 3 * MAX_JOURNAL_BYTES // 2
 MAX_READ_ENTRIES: Final = 3 * MAX_ENTRIES // 2
 # The most entries, events and commands that are decoded from one journal.
@@ -76,7 +76,7 @@ T = TypeVar("T")
 
 
 def size_of(page: LogPage) -> int:
-    """Return the size of a page for ``compute``."""
+    """Estimate the bytes in a page of log records. The size decides whether the page is decoded in a thread."""
     return sum(_RECORD_BYTES + len(record.value or b"") for record in page.records)
 
 
@@ -93,7 +93,7 @@ class _Texts(Struct):
 
 
 class Store:
-    """The tasks and logs of workflows, with the node's permissions and the client's quotas."""
+    """Reads and writes workflows for a client. It uses the node's permissions, but charges the client's quotas."""
 
     def __init__(self, call: Call, client: ServiceApi) -> None:
         self._call = call
@@ -104,7 +104,7 @@ class Store:
         self.index = client.status().index
 
     async def ask(self, verb: str, document: wire.Document, queue: str = "") -> Any:
-        """Run a verb. With ``queue``, it sees only the tasks of that queue's function.
+        """Execute a request. With ``queue``, it sees only that function's work, dead-letter and done queues.
 
         Pass ``queue`` when you read a known task again by its id, because a task in another shard can have the same id.
         """
@@ -123,8 +123,8 @@ class Store:
     async def find(self, selection: api.WorkflowSelection, permission: int) -> wire.Task | None:
         """Return the task of a workflow, or None.
 
-        If the client lacks ``permission``, a selection that names the function raises ``forbidden``, and a selection by
-        id alone returns None.
+        If the client lacks ``permission``, the result depends on the selection. If the selection names the workflow
+        function, raise ``forbidden``. If it gives only an id, return None, to hide that the workflow exists.
         """
         _check_selection(selection)
         if function := selection.workflow:
@@ -160,14 +160,14 @@ class Store:
         return waits_of(rows[0]) if rows else None
 
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
-        """Apply a modification with permissions for only the queues of a task's function.
+        """Apply a modification that may touch only the queues of the workflow function to which ``task`` belongs.
 
-        This guards against the task having moved since it was read, or another task having reused its id.
+        So the write fails if the task has since moved elsewhere, or if a task of another function has reused its id.
         """
         await self.ask("modify", document, task.queue)
 
     async def write_run(self, run: wire.Task, document: wire.ModifyRequest) -> None:
-        """Like :meth:`write`, and the inserted task becomes a run of the same schedule and time."""
+        """Like :meth:`write`, but also give the inserted task the schedule and the scheduled time of ``run``."""
         modify = as_run(modify_of(self.client, document), run.schedule or "", run.scheduled_at or 0)
         self.index, (outcome,) = await self._within(run.queue).run([modify])
         checked(outcome, self.index, Modified)
@@ -177,10 +177,10 @@ class Store:
     ) -> T:
         """Read a workflow's logs, and return ``function(logs)``.
 
-        The function must be pure, because it may run in a thread. ``other_bytes`` is the size of any other data that it
-        decodes.
+        ``function`` must have no side effects, because it may run in a thread. If it decodes other data besides the
+        logs, pass that data's size as ``other_bytes``.
 
-        A tenant has one long journal in memory at a time.
+        To bound memory, a tenant's requests for long journals run one at a time.
         """
         texts = await self._texts(task, QUICK_BYTES)
         if texts.size_bytes <= QUICK_BYTES:
@@ -195,7 +195,7 @@ class Store:
                 return await quotas.thread_scheduler.run(tenant, lambda: function(whole.decoded()))
 
     async def _texts(self, task: wire.Task, max_bytes: int) -> _Texts:
-        """Read pages of a journal until it ends or they exceed ``max_bytes``.
+        """Read a workflow's journal and inbox. Stop early once more than ``max_bytes`` have been read.
 
         The inbox is read after the journal, so that a signal that moves into the journal meanwhile does not appear
         twice.
@@ -238,7 +238,10 @@ def _check_selection(selection: api.WorkflowSelection) -> None:
 
 
 def _object(value: object, field: str) -> bytes:
-    """Return the JSON of a field that must be an object. Decoding has not checked that (``with_raw_values``)."""
+    """Return a request field as JSON, and refuse it unless it is an object.
+
+    The check is needed because the field may have been decoded as raw JSON, without a check of its type.
+    """
     text = json.encode(value)
     if not text.startswith(b"{"):
         raise Refusal("invalid", f"{field} must be an object", field=field)
@@ -298,7 +301,10 @@ def render_start(index: int, outcome: Outcome) -> api.StartWorkflowReply:
 
 
 def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Operation:
-    """Build the post that delivers a signal, and the insert for its ``start``. Raises as :func:`start_of`."""
+    """Build the modification that sends a signal. Raises the same errors as :func:`start_of`.
+
+    If the request has ``start``, the modification also starts the workflow unless it exists.
+    """
     _check_selection(document)
     meta = _object(document.meta, "meta")
     post = wire.Post(
@@ -339,12 +345,13 @@ def render_signal(index: int, outcome: Outcome) -> api.DeliveryReply:
 async def fork(
     call: Call, client: ServiceApi, document: api.ForkWorkflowRequest
 ) -> tuple[int, api.ForkWorkflowReply]:
-    """Start a workflow with the beginning of another's journal.
+    """Fork a workflow: start a new workflow that reuses the original's journal up to some step.
 
-    One modification makes the new task the original's only successor, and gives it the journal. If that does not fit,
-    the rest is copied afterwards. If this is interrupted, a retry or the next fork of the original completes it.
+    One modification inserts the fork with its journal, and records it as the original's only successor. If the journal
+    is too large for one modification, the rest is copied afterwards. If the copying is interrupted, the next fork
+    request for the original completes it.
 
-    The fork's id is a hash of the request and its idempotency key. That is how a retry finds it.
+    The fork's id is a hash of the request and its idempotency key, so a retry finds the same fork.
     """
     store = Store(call, client)
     names = [
@@ -366,7 +373,7 @@ async def fork(
         except Refusal as refusal:
             if refusal.code == "dependency":
                 continue
-            if id_:  # the request has had an effect
+            if id_:  # the fork's task was already inserted
                 refusal.add_effect(f"the fork {id_} may be incomplete")
             raise
         return store.index, api.ForkWorkflowReply(id=id_)
@@ -405,9 +412,10 @@ async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -
 
 
 async def _is_retry(store: Store, function: str, id_: str) -> bool:
-    """Return whether an earlier attempt of a request by key has already created the fork ``id_``.
+    """Return whether an earlier attempt of this request has already created the fork ``id_``.
 
-    In that case, the key no longer selects the original, but the fork or a later workflow.
+    This check is for requests that select the workflow by its key. A fork takes over that key, so a retry would
+    otherwise select the fork instead of the original.
     """
     earlier = await store.by_id(id_)
     if earlier is None or work_queue_of(earlier.queue) != function:
@@ -419,7 +427,11 @@ async def _is_retry(store: Store, function: str, id_: str) -> bool:
 
 
 async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
-    """Return the id of a workflow's successor if its journal is incomplete. Otherwise, refuse a second fork."""
+    """Handle a fork request for ``old``, which has already been forked.
+
+    If the copying of the existing fork's journal was interrupted, return that fork's id, so that the caller completes
+    it. Otherwise raise ``invalid``, because a workflow can be forked only once.
+    """
     id_ = successor_of(old)
     task = await store.by_id(id_)
     if task is not None and (origin := fork_of(task)) is not None and origin.id == old.id:
@@ -433,8 +445,8 @@ async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
 
 
 async def _complete(store: Store, id_: str) -> None:
-    """Copy the rest of a fork's journal and start the fork, unless it is complete."""
-    # If this is a retry, the fork may already have ended and been deleted.
+    """Copy the rest of a fork's journal, and then let the fork run. Do nothing if the journal is already complete."""
+    # A missing task is not an error: if this request is a retry, the fork may already have ended and been deleted.
     task = await store.by_id(id_)
     if task is None or (origin := fork_of(task)) is None:
         return
@@ -500,7 +512,8 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
     if by_id := {step.child: step for step in islice(children, _MAX_OPEN_CHILDREN)}:
         request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
         for child in (await store.ask("tasks", request)).tasks:
-            # Check the parent, because the ids come from a journal, which any client can forge.
+            # Verify that the task really is a child of this workflow. The ids come from the journal, which a client can
+            # forge.
             if child.parent == workflow.id:
                 step = by_id[child.id]
                 step.child_state = child.state

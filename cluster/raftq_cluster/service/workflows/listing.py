@@ -1,9 +1,11 @@
 """List the workflows of one shard: those in the store, and those that only the job history still has.
 
-Both sources are sorted by a workflow's *position*, its ``created`` and ``id``, which never changes. A cursor is such a
-position, so it works on every node and shard. The store is read first: a workflow that leaves it meanwhile is in the
-history by then. If both have a workflow, the store wins, because the workflow may have been requeued since it was
-recorded.
+Both sources are sorted by a workflow's *position*, the pair ``(created, id)``, which never changes. A cursor is such a
+position, so it works on every node and shard.
+
+The store is read before the history, so a workflow that is deleted from the store in between is still found. If both
+sources have a workflow, the store's version is used, because the workflow may have been requeued since the history
+recorded it.
 """
 
 from collections.abc import Sequence
@@ -52,10 +54,10 @@ def _reply(workflows: list[WorkflowReport], last: Position | None) -> WorkflowsR
 
 
 def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> WorkflowsReply:
-    """Merge the pages of several sources, newest first.
+    """Merge pages of workflows from several sources (shards, or the store and the history), newest first.
 
-    The result ends at the newest ``next`` cursor of any source, because that source may have unread workflows beyond
-    it.
+    Each source has returned workflows only back to its ``next`` cursor. So the merged page stops at the newest of these
+    cursors. Beyond that point, some source's workflows could be missing.
     """
     last = max([_parse(page.next) for page in pages if page.next], default=None)
     found = [
@@ -64,8 +66,8 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
         for workflow in page.workflows
         if _position_of(workflow) >= (last or _END)
     ]
-    # Of duplicates, the dict below keeps the last. So sort live workflows after archived ones, and then by their last
-    # change.
+    # A workflow can appear in several pages, and the dict below keeps its last occurrence. So sort the best copy last:
+    # prefer the store to the history, and then the most recently modified copy.
     found.sort(key=lambda workflow: (not workflow.archived, workflow.modified))
     unique = sorted({_position_of(workflow): workflow for workflow in found}.items(), reverse=True)
     if len(unique) > request.limit:
@@ -81,7 +83,8 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
     path = paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
         raise refusal_of(forbidden(permissions.READ, function))
-    # Read with the node's permissions, because here ``read`` on a function also covers its dead-letter and done queues.
+    # Read with unrestricted permissions, and check the client's permission per function. A client that may read a
+    # function may list all its workflows, including those in its dead-letter and done queues.
     node = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
     answer = await node.read(queries.WorkflowFunctions())
     index = answer.index
@@ -110,8 +113,8 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
 async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
     """Return a service with which to read the history of ``path``.
 
-    The history does not consult a policy agent. So ask about the path here, and give the service the permissions that
-    are granted.
+    The history checks only a service's fixed permissions, and never asks the policy agent. So call ``allows`` here,
+    which does ask the agent, and return a service that has the allowed permissions.
     """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client
@@ -131,7 +134,7 @@ async def _stored(
     query = queries.Workflows(
         tuple(functions),
         before,
-        request.limit + 1,  # to know whether there are more
+        request.limit + 1,  # one extra row shows whether there is a next page
         request.state or "",
         request.group or "",
         request.key_prefix,

@@ -1,6 +1,7 @@
-"""Convert between the stored form of workflows and the documents of their verbs. Pure.
+"""Convert between stored workflows and API documents, and plan forks. This module does no I/O.
 
-Tasks must have their values in JSON. Clients can store anything, so what cannot be decoded counts as missing.
+The tasks passed in must have JSON values. Clients can store arbitrary data, so a field that cannot be decoded is
+treated as missing.
 """
 
 from collections.abc import Iterator, Sequence
@@ -34,8 +35,8 @@ from raftq_cluster.service.protocol.jobs import ENDED_STATES, arguments_in, fiel
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.status import ended_text, status_text
 
-# How long an incomplete fork is delayed while its journal is copied. After that, a worker reports the fork as
-# interrupted.
+# A fork whose journal is still being copied is delayed by this long, so that no worker claims it. If the copy is still
+# incomplete afterwards, the worker that claims the fork reports it as interrupted.
 _FORK_MS: Final = 60_000
 _FORK_BYTES: Final = 2 * 2**20  # the most bytes of journal entries that one modification copies
 # The fields of the job header that a fork inherits.
@@ -64,7 +65,7 @@ def _known_header(task: wire.Task) -> RawHeader:
 
 
 def _arguments_in(value: bytes | Raw) -> Any:
-    """Return the arguments in a task's value as ``Raw``, for a field that only clients decode."""
+    """Return a task's arguments as undecoded JSON, typed as ``Any`` so that they fit ``WorkflowReport.arguments``."""
     return arguments_in(value)
 
 
@@ -73,7 +74,7 @@ def _shown(value: bytes | Raw) -> Raw | None:
 
 
 def waits_of(row: StatusRow) -> Waits | None:
-    """Decode the status of a workflow."""
+    """Decode a workflow's stored status, which says what the workflow waits for. None if there is no valid status."""
     try:
         waits = decode_waits(row.status)
     except (MsgspecError, UnicodeDecodeError):
@@ -82,9 +83,9 @@ def waits_of(row: StatusRow) -> Waits | None:
 
 
 class Logs(NamedTuple):
-    """The valid entries of a workflow's journal, and the first page of the inbox that follows them.
+    """The decoded entries of a workflow's journal, and the first page of its inbox of unread messages.
 
-    ``inbox`` is None if the journal has further entries, which cannot be read.
+    ``inbox`` is None if the journal could not be read completely.
     """
 
     entries: Sequence[JournalEntry]
@@ -92,17 +93,20 @@ class Logs(NamedTuple):
 
 
 def fork_of(task: wire.Task) -> ForkOf | None:
-    """Return the origin of a fork whose journal is still incomplete; None for any other task."""
+    """If a task is a fork whose journal is still being copied, return the workflow and step it was forked from.
+
+    Return None for any other task.
+    """
     return _decoded(_known_header(task).fork_of, ForkOf)
 
 
 def successor_of(task: wire.Task) -> str:
-    """Return the id of a workflow's fork, or ""."""
+    """Return the id of the workflow that was forked from ``task``, or "" if ``task`` has not been forked."""
     return _decoded(_known_header(task).successor, str) or ""
 
 
 def fork_refusal(task: wire.Task) -> str:
-    """Return why a workflow without a successor cannot be forked at any step, or ""."""
+    """Return why a workflow cannot be forked, or "" if it can. The workflow must not have been forked before."""
     if (incomplete := fork_of(task)) is not None:
         complete = command_line("raftq fork", incomplete.id)
         return f"{task.id} is an incomplete fork. To complete it: {complete}"
@@ -117,23 +121,29 @@ def fork_refusal(task: wire.Task) -> str:
                 f"the workflow {task.id} has not ended: cancel it first. If it does not match the deployed code,"
                 f" let a worker find that out, and then fork it: {command_line('raftq task release', task.id)}"
             )
-        if task.state == "running":  # the worker that holds the workflow may have compatible code
+        # Do not fork yet, because the worker that now holds the workflow may have code that can continue it.
+        if task.state == "running":
             return f"a worker holds the workflow {task.id}: try again"
     if task.after_needs:
-        # The links to its dependencies are gone, so a fork would start without waiting for them.
+        # The workflow ended while it was still waiting for its dependencies. Refuse the fork, because it would not
+        # inherit these dependencies, and would start without them.
         return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
     return ""
 
 
 def standing_of(task: wire.Task) -> Standing:
-    """Classify a workflow that can be forked. The class decides which parts of its journal the fork keeps."""
+    """Return the condition of a workflow that is to be forked, which decides what the fork keeps of the journal."""
     if requeue_refusal(task):
         return "ended"
     return "incompatible" if task.reason_code == "incompatible" else "requeueable"
 
 
 def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms: int) -> int:
-    """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
+    """Return the number of the first step that a fork of ``old`` runs again.
+
+    That is ``step``. If ``step`` is 0, a default is chosen from the journal. Raises ``invalid`` if the workflow cannot
+    be forked there.
+    """
     is_finished = is_decided(old) and not old.cancelled
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
@@ -153,7 +163,8 @@ def fork_step(old: wire.Task, entries: Sequence[JournalEntry], step: int, now_ms
 def _refuse_to_bypass_requeue(old: wire.Task, entries: Sequence[JournalEntry], step: int) -> None:
     requeue = command_line("raftq requeue", old.id)
     if undone := forks.unfinished_undo(entries):
-        # Refuse the fork, because only a requeue retries an unfinished undo.
+        # A step's compensation (undo) has not succeeded. Refuse the fork, because it would not retry that compensation,
+        # whereas a requeue does.
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
         raise Refusal("invalid", detail)
     is_live = old.queue == work_queue_of(old.queue)
@@ -187,14 +198,19 @@ def would_time_out(entries: Sequence[JournalEntry], now_ms: int) -> bool:
 def is_interrupted(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a dead-lettered workflow was interrupted: its journal has steps, but records no failure.
 
-    Such a workflow has no default step for a fork. A fork would lose the children's results and any cancellation that
-    the workflow has not read yet. And if the code is still broken, the fork would fail and run the compensations.
+    Such a workflow should be requeued, so it is forked only if the caller names a step. A fork would lose the child
+    results and any cancellation that the workflow has not read yet. And if the code is still broken, the fork would
+    fail and undo the completed steps.
     """
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
 class Fork(NamedTuple):
-    """A planned fork: its origin, its encoded journal, and how far that journal covers the original's inbox."""
+    """A planned fork of a workflow.
+
+    ``origin`` names the original workflow and the step. ``journal`` has the fork's encoded entries. ``seen`` is the
+    position up to which the original's inbox was read when the plan was made.
+    """
 
     origin: ForkOf
     journal: list[bytes]
@@ -210,8 +226,8 @@ def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs)
     unread = [signals.event_of(record) for record in logs.inbox.records if record.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
     entries = forks.with_inbox(logs.entries, unread, time)
-    # Derive the seed from the original, which is forked only once. The fork's own id is not unique enough, because it
-    # can be reused.
+    # The fork's journal needs a unique seed. Derive it from the original's id and creation time, which is unique
+    # because a workflow is forked only once. The fork's own id would not do, because ids can be reused.
     seed = run_of(old.id, old.created, 0) + "f"
     journal = forks.forked_journal(entries, origin, seed, id_)
     return Fork(origin, list(map(json.encode, journal)), logs.inbox.end)
@@ -222,8 +238,9 @@ def succession(
 ) -> wire.ModifyRequest:
     """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` under the same key.
 
-    It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
-    the whole journal, the fork is incomplete: see :func:`fork_parts`.
+    The modification fails if ``old`` has changed, so only one of several concurrent forks and requeues succeeds. If the
+    journal does not fit into this modification, the fork is marked as incomplete, and :func:`fork_parts` copies the
+    rest.
     """
     header = fields_of(old.job_header or b"")
     function = work_queue_of(old.queue)
@@ -240,8 +257,8 @@ def succession(
     is_complete = len(appends) == len(journal)
     is_kept = is_done_queue(old.queue)
     expires_ms = old.at if is_kept else now_ms + (old.keep_ms or DAY_MS)
-    # Keep the original for a minimum time, even if its ``keep`` is shorter. A retry of this request needs the original,
-    # and an incomplete fork needs its journal.
+    # Retain the original workflow for a minimum time, even if its ``keep_ms`` is shorter. A retry of this request must
+    # still find the original. If the fork is incomplete, the rest of the journal must still be copied from it.
     retire.at = max(expires_ms, now_ms + (WINDOW_MS if is_complete else DAY_MS))
     if not is_decided(old):
         retire.cancel = _forked_as(id_)
@@ -278,7 +295,8 @@ def fork_parts(
         id=task.id,
         version=task.version,
         queue=work_queue_of(task.queue),
-        # Without a header, the state machine would take this change for a requeue, and refuse it.
+        # Pass the header although it is unchanged. Without it, the state machine would treat this change as a requeue,
+        # and refuse it.
         job_header=task.job_header,
         attempt=0,
         err="",
@@ -301,10 +319,10 @@ def fork_parts(
 
 
 def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> list[wire.Append]:
-    """Return appends for as many entries from ``start`` on as fit into one modification.
+    """Return appends for as many entries of ``journal[start:]`` as fit into one modification.
 
-    Leave room for the fork's insert and the change of the original, but return at least one append if any entry
-    remains.
+    Two operations are left free, for inserting the fork and for ending the original workflow. If any entry remains, at
+    least one append is returned, whatever its size.
     """
     appends = list[wire.Append]()
     size_bytes = 0
@@ -319,7 +337,7 @@ def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> 
 
 
 def requeue_refusal(task: wire.Task) -> str:
-    """Return why a workflow that has ended or failed cannot be requeued, and what to run instead; or ""."""
+    """Return why an ended or failed workflow cannot be requeued, with the command to use instead; "" if it can."""
     if successor := successor_of(task):
         return forks.fork_advice(task.id, _forked_as(successor), successor)
     if not is_decided(task):
@@ -341,7 +359,8 @@ def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> Work
     header = _known_header(task)
     state = task.state
     assert state is not UNSET  # the task comes from a read, which always sets its state
-    # The status of a running workflow dates from before its claim, unless the worker has since reported running steps.
+    # While a workflow runs, ``waits`` normally still describes what it waited for before it was claimed, so omit it. If
+    # ``waits`` lists running steps, the worker has updated it since.
     is_outdated = state == "running" and not (waits and waits.steps)
     return WorkflowReport(
         id=task.id,
@@ -365,7 +384,7 @@ def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> Work
 
 
 def archived_document(record: Record) -> WorkflowReport:
-    """Return the document of a workflow that only the job history has."""
+    """Return the report for a workflow whose task is gone, from its record in the job history."""
 
     def whole(name: str) -> bytes:
         return b"" if name in record.truncated else getattr(record, name) or b""

@@ -1,12 +1,12 @@
-"""Send a signal, and wait until the workflow has consumed or dropped it, or has answered it if it is an update.
+"""Send a signal to a workflow, and wait until the workflow has consumed, dropped or answered it.
 
-The signal is posted as usual, always with an id. The node then follows the workflow's journal with its own permissions,
-so a token that may only send this signal can wait too. It learns only the answers to its own requests.
-``raftq.wire.journal.signals`` decides what the journal says.
+The signal is sent as usual, always with an id. The node then watches the workflow's journal for that id
+(``raftq.wire.journal.signals`` interprets the journal). It reads with its own permissions, so the client needs only the
+permission to send the signal. The client learns only what happened to its own signal.
 
-A tenant's senders to one workflow share one reader. Otherwise each reply would make all the others read it, and a
-thousand senders would overload the node (``scripts/e2e updates``). The next reader continues where this one has
-stopped, so an update costs the same however long the journal is (``scripts/bench updates``).
+All requests of a tenant that wait on the same workflow share one journal reader. Otherwise every request would read
+every new entry, and a thousand requests would overload the node (``scripts/e2e updates``). A reader's position is
+cached for the next reader, so the cost does not grow with the journal (``scripts/bench updates``).
 """
 
 import asyncio
@@ -41,10 +41,11 @@ from raftq_cluster.service.workflows.actions import (
 )
 from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, successor_of
 
-# With less time left than this, a request reads the journal once and does not wait.
+# If less than this remains of a request's ``wait_ms``, the request reads the journal once, and does not wait.
 _MIN_WAIT_S: Final = 0.01
 _POLL_MS: Final = 20_000
-# Estimates of the memory for one ``_Reading``, and for each signal that it has seen.
+# Estimated memory of a cached journal reading (``_Reading``): a fixed part, plus a part for each signal in the journal.
+# They are used to bound the cache.
 _READING_BYTES: Final = 4_000
 _SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
@@ -61,7 +62,8 @@ class _Delivery(NamedTuple):
     state: api.DeliveryState
     reason: str
     reply: Raw | None = None
-    # The id of the workflow's fork, which may have received a signal that this workflow has dropped.
+    # If the workflow has dropped the signal and was forked, the id of the fork. The signal may have been passed on to
+    # the fork, so the caller looks there next.
     successor: str = ""
     reply_meta: object = None
 
@@ -69,9 +71,9 @@ class _Delivery(NamedTuple):
 async def send_and_wait(
     call: Call, client: ServiceApi, document: api.SignalWorkflowRequest
 ) -> tuple[int, api.DeliveryReply]:
-    """Run the verb ``signal_workflow`` with a ``wait_ms``.
+    """Send a signal, and wait up to ``wait_ms`` for the workflow to handle it.
 
-    Once the signal is stored, any error is ``outcome_unknown``.
+    Any error after the signal was stored is raised as ``outcome_unknown``.
     """
     deadline_s = asyncio.get_running_loop().time() + document.wait_ms / 1_000
     signal_id = document.signal_id or document.idempotency_key or client.new_id()
@@ -125,7 +127,8 @@ class _Sender:
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
         self._digest = self.event.digest()
-        # The end of the inbox at the first read. The signal is somewhere before this position.
+        # The end position of the workflow's inbox when it was first read. The signal lies before this position, so it
+        # has left the inbox once the inbox's start reaches it.
         self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:
@@ -201,7 +204,8 @@ async def _wait(
         del watch.senders[sender]
         if not watch.senders:
             quotas.journal_watches.pop(key).reader.cancel()
-            # Break the reference cycle between the cancelled task and the watch; see ``process_memory``.
+            # Break the reference cycle between the watch and its cancelled asyncio task, so that both are freed without
+            # the garbage collector (see ``process_memory``).
             del watch.reader
             _remember(quotas, key, watch.reading)
     if isinstance(sender.outcome, Exception):
@@ -210,7 +214,7 @@ async def _wait(
 
 
 class _Reading(NamedTuple):
-    """What has been read of a journal."""
+    """The progress of reading a workflow's journal: the position reached, and the signals found so far."""
 
     log: SignalLog
     start: int  # the journal's first position, which changes when the workflow restarts
@@ -220,7 +224,10 @@ class _Reading(NamedTuple):
 
 
 def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | None) -> None:
-    """Cache what has been read of a journal, so that the next sender can resume there. Replies are not kept."""
+    """Cache the progress of reading a journal, so that the next request for this workflow can resume there.
+
+    The workflow's replies to signals are discarded first.
+    """
     if reading is not None and reading.last_hash:
         reading.log.follow([])
         size_bytes = _READING_BYTES + _SIGNAL_BYTES * reading.log.count
@@ -228,9 +235,10 @@ def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | Non
 
 
 class _Watch:
-    """Follows one workflow's journal for all senders that wait for it.
+    """Follows one workflow's journal, for all requests that wait for their signals to be handled.
 
-    It reads the journal again from the start only if a new sender's signal may already be in it, as for a retry.
+    Normally only new entries are read. The journal is reread from the start if a new request's signal may be in the
+    part that was already read, as happens when a client retries.
     """
 
     def __init__(self, store: Store, queue: str, id_: str, reading: _Reading | None) -> None:
@@ -308,7 +316,8 @@ class _Watch:
             # Retrieve the poll's exception even if this coroutine is cancelled, so that asyncio does not log it.
             error = poll.exception() if poll.done() else None
         if isinstance(error, Refusal) and error.code == "too_busy":
-            # The senders have used up the quota of waiting requests. Fail the newest sender, to make room for the poll.
+            # The poll was refused because the waiting senders have used up the tenant's quota of waiting requests. Fail
+            # the newest sender, so that the next poll fits into the quota.
             newest.tell(error)
         elif error is not None:
             raise error
@@ -317,8 +326,8 @@ class _Watch:
         """Read the new entries of the journal. Return the updated reading, and a page with the bounds of the inbox."""
         while True:
             reading = self.reading
-            # When resuming a cached reading, read its last entry again and compare the hash. An import or a reuse of
-            # the id may have replaced the journal meanwhile.
+            # When resuming from a cached position, reread the last known entry and compare its hash. If the hash
+            # differs, start over: an import, or a new workflow with the same id, has replaced the journal.
             overlap = int(self._is_inherited and reading is not None)
             position = reading.position - overlap if reading else 0
             logs: LogsReply = await self._ask("logs", LogsRequest(id=self._id, journal=position))
@@ -327,7 +336,8 @@ class _Watch:
             self._is_inherited = False
             if reading and overlap and _hash_of(page.records[:1]) != reading.last_hash:
                 continue
-            # Begin a new reading if there is none, or if the workflow has restarted, which moves the journal's start.
+            # Start from the beginning of the journal if nothing was read yet, or if the workflow has restarted. A
+            # restart shows as a changed ``page.start``.
             if reading is None or page.start != reading.start:
                 if page.position != page.start:
                     continue

@@ -1,6 +1,7 @@
 """Say in one line what a workflow is doing. Every client and the dashboard show this text unchanged. Pure.
 
-Any client can store a status, so its texts are shortened, and its numbers are only printed.
+The stored status comes from a client, and is not trusted. So its texts are shortened, and its numbers are used only for
+display.
 """
 
 from collections.abc import Iterator, Sequence
@@ -56,7 +57,7 @@ def _live_text(task: wire.Task, waits: Waits, now_ms: int) -> str:
 
 
 def with_child(status: str, child: TaskRow, reason: str) -> str:
-    """Return a status that names an awaited child by its function, and says why it is not running."""
+    """Add to a workflow's status text the function name of an awaited child, and why that child is not running."""
     text = f"waiting for {short_name(work_queue_of(child.queue, child.origin))}: {reason}"
     plain = _waiting_for(child.id)
     return status.replace(plain, text) if plain in status else f"{status}; {text}"
@@ -82,7 +83,8 @@ def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
         names = list(dict.fromkeys(map(short_name, waits.steps)))
         why = f" ({first_line(waits.snooze_reason)})" if waits.snooze_reason else ""
         yield f"{verb} step {_listed(names, 'and')}{why}"
-    # A cancellation waits only for work that has begun, so the text then omits the total number of children.
+    # A workflow that is being cancelled waits only for the children that have already started. So do not show "N of
+    # TOTAL children done" then.
     is_cancelling = waits.phase == "cancelling"
     if waits.children_total > 1 and not is_cancelling:
         failed = f", {waits.children_failed} failed" if waits.children_failed else ""
@@ -97,15 +99,18 @@ def _activities(task: wire.Task, waits: Waits) -> Iterator[str]:
 
 
 def _is_failing(task: wire.Task, waits: Waits) -> bool:
-    """Return whether a step is failing. Check the task too, because a requeue clears its error but not its status."""
+    """Return whether a step of the workflow is currently failing.
+
+    ``waits.failing`` alone is not enough, because a requeue clears the task's error but leaves ``waits`` unchanged.
+    """
     return task.reason_code == "step_failed" and waits.failing is not None
 
 
 def _is_current(task: wire.Task, waits: Waits) -> bool:
     """Return whether a workflow's stored status is up to date.
 
-    It is while the workflow is suspended, or while its worker reports running steps. Otherwise an inbox message may
-    have ended the wait that the status describes.
+    The status is up to date while the workflow is suspended, or while its worker reports running steps. In any other
+    state, a message may already have ended the wait that the status describes.
     """
     return bool(task.suspended) or (task.state == "running" and bool(waits.steps))
 

@@ -1,4 +1,4 @@
-"""Add what a workflow's journal and inbox say to its document, within a budget of rows and bytes. Pure."""
+"""Build a workflow's timeline of steps and signals from its journal and inbox, within size limits. No I/O."""
 
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar
@@ -14,7 +14,8 @@ from raftq_cluster.service.workflows.rules import Logs, is_interrupted, would_ti
 MAX_ROWS: Final = 20_000
 # The most bytes of JSON for all arguments, results and signals in a timeline.
 MAX_VALUE_BYTES: Final = 4 * 2**20
-# Values up to this size are never omitted, because the placeholder would be about as large.
+# When a timeline is too large, values are replaced by ``_OMITTED``. Values up to this size are always kept, because
+# replacing them would save almost nothing.
 _SMALL_VALUE_BYTES: Final = 16
 _OMITTED: Final = "<omitted>"
 
@@ -52,7 +53,8 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
             step.result = budget.value(step.result)
         step.retries = budget.rows(step.retries, retries_left)
         retries_left -= len(step.retries)
-    for map_ in workflow.maps:  # clear the references to steps that were left out
+    # ``slowest`` and ``timer`` are step numbers. Clear them if that step was cut from the timeline.
+    for map_ in workflow.maps:
         map_.slowest = map_.slowest if map_.slowest <= MAX_ROWS else 0
     for wait in workflow.signal_waits:
         wait.timer = wait.timer if wait.timer <= MAX_ROWS else 0
