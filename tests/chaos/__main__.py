@@ -31,12 +31,13 @@ INTERRUPTED: Final = 130
 
 
 class Run:
-    """One run with its network, cluster and rounds."""
+    """One chaos run, with its network, its cluster and its rounds of faults."""
 
     def __init__(self, options: Options, folder: Path) -> None:
         self._options = options
         self._folder = folder
-        self._setup = Result(0)  # findings that belong to no round
+        # Collects the violations and harness errors that occur outside of any round.
+        self._setup = Result(0)
         self._round: Round | None = None
         self.results = [self._setup]
         self.network_name = "no network"
@@ -112,7 +113,8 @@ class Run:
         if self._round is not None:
             self._round.report(finding)
         else:
-            # No fault has been injected yet, so the likely cause is the environment, such as a port that is in use.
+            # No fault has been injected yet, so count this as a harness error. The likely cause is the environment,
+            # such as a port that is in use.
             self._setup.findings.append(HARNESS_ERROR + finding.removeprefix(HARNESS_ERROR))
 
     async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:

@@ -22,15 +22,20 @@ from tests.support.processes.node import REPOSITORY, child_environment
 # The longest allowed time from the enqueue of a no-op job to its result. Both the producer and the worker may have to
 # try two faulty nodes before they reach a healthy node.
 MAX_PAUSE_S: Final = 8.0
-# The timeout for the application to start, or to complete its calls. It is longer than two leases.
+# The timeout for the application to start, or to complete its calls. It is longer than two lease periods, so that an
+# interrupted job has time to run again.
 WAIT_S: Final = 90.0
 
 
 class Call(NamedTuple):
-    """A job, some batch jobs, a workflow or a stream, from its enqueue to its result. ``error`` is "" on success."""
+    """One call of the sample application, from its enqueue to its result.
+
+    A call runs a job, some batch jobs, a workflow or a stream. ``error`` is "" if the call has succeeded.
+    """
 
     kind: str
-    # The start of the series of failed calls that directly precedes this call, or ``began_ns`` if there is none.
+    # When the application began to wait for a success. If the calls just before this call failed, this is the start of
+    # the first of them. Otherwise, it equals ``began_ns``.
     paused_ns: int
     began_ns: int
     ended_ns: int
@@ -47,7 +52,11 @@ class Call(NamedTuple):
 
 
 def _has_started(lines: Path) -> bool:
-    """Return whether a job has run or a call has ended. An enqueue does not count, because it needs no worker."""
+    """Return whether the application has started working, according to its output file ``lines``.
+
+    The application prints a line when a job runs or a call ends. Its "enqueued" lines are ignored, because it can
+    enqueue jobs before its worker is up.
+    """
     return any(not line.startswith('["enqueued"') for line in lines.read_text().splitlines())
 
 
@@ -58,7 +67,8 @@ class Application:
     calls: list[Call] = field(default_factory=list)
     runs: Counter[str] = field(default_factory=Counter)
     enqueued: list[str] = field(default_factory=list)  # the jobs that are checked for starvation
-    # For each strictly ordered group, the jobs' expected positions (from 0), in the order in which they started.
+    # Maps each strictly ordered group to the sequence numbers of its jobs, in the order in which the jobs started. The
+    # job that should start first has the number 0.
     starts: dict[str, list[int]] = field(default_factory=dict)
     exit_code: int | None = 0  # None if the application had to be killed
 
@@ -66,7 +76,10 @@ class Application:
     async def running(
         self, log: Path, prefix: str, addresses: Sequence[str], findings: Sequence[str]
     ) -> AsyncIterator[None]:
-        """Run the application during the block. Then let it complete its calls, unless there are ``findings``."""
+        """Run the application during the ``async with`` block, and then wait for it to complete its calls.
+
+        The wait is skipped if ``findings``, the round's list of violations and errors, is not empty.
+        """
         command = (sys.executable, "-m", "tests.chaos.shop", f"{prefix}shop", *addresses)
         lines = log.with_suffix(".jsonl")
         with lines.open("ab") as out, log.open("ab") as errors:
@@ -92,7 +105,7 @@ class Application:
         self.read(lines.read_text())
 
     def read(self, output: str) -> None:
-        """Add the lines that the application has printed."""
+        """Parse the JSON lines that the application has printed, and record the calls and job runs in them."""
         for kind, *fields in map(json.loads, output.splitlines()):
             if kind == "call":
                 self.calls.append(Call(*fields))
@@ -149,7 +162,10 @@ class Application:
         )
 
     def pauses_s(self, spans: Sequence[Span]) -> dict[str, float]:
-        """Return for each fault the longest time that a job took, with the failed attempts that preceded it."""
+        """Return, for each fault, the longest time that the application waited for a job's result.
+
+        The wait includes any failed calls just before that job.
+        """
         pauses: dict[str, float] = {}
         for call in self.calls:
             for fault in call.faults(spans) if call.kind == "job" else ():

@@ -38,7 +38,10 @@ def configuration(network: Network, hosts: Sequence[str], ports: dict[str, int])
 async def load_balancer(
     folder: Path, network: Network, hosts: Sequence[str]
 ) -> AsyncIterator[list[str]]:
-    """Run HAProxy on the clients' host, and yield one URL for each app. If ``hosts`` is empty, start nothing."""
+    """Run HAProxy in front of ``hosts``, and yield the URLs at which the sample application can reach it.
+
+    HAProxy runs on the clients' host. If ``hosts`` is empty, it is not started.
+    """
     if not hosts:
         yield []
         return

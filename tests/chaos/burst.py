@@ -1,4 +1,4 @@
-"""Let many jobs return large results at once, and count their runs.
+"""Run many jobs that return large results at the same time, and count how often the jobs are executed.
 
 usage: python -m tests.chaos.burst URL JOBS RESULT_BYTES LEASE_S
 
@@ -20,7 +20,9 @@ import raftq
 WORKERS: Final = 4
 _CHAOS_JOBS: Final = 16
 _CHAOS_BYTES: Final = 1_500_000  # all results must fit on the small disks of a chaos run
-_CHAOS_LEASE_S: Final = 6.0  # shorter than the time to replicate all results over a throttled link
+# The lease is shorter than the time to replicate all results over a throttled link. This tests that a job does not run
+# again while its result is still being committed.
+_CHAOS_LEASE_S: Final = 6.0
 _CHAOS_WAIT_S: Final = 90.0
 
 

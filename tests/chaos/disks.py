@@ -63,7 +63,7 @@ class Disk:
         self._mount.mkdir(parents=True)
         if self.is_mounted:
             options = f"size={DISK_BYTES},mode=0700"
-            # The pid lets ``remove_leftovers`` recognize the disks of a killed run.
+            # Put the pid in the mount's name, so that ``remove_leftovers`` can recognize the disks of a killed run.
             name = f"{_NAME}{os.getpid()}"
             command = ["mount", "-t", "tmpfs", "-o", options, name, str(self._mount)]
             subprocess.run(command, check=True, capture_output=True)
@@ -112,7 +112,7 @@ class Disk:
         subprocess.run(command, check=True, capture_output=True)
 
     def fill(self, left_bytes: int = 0) -> None:
-        """Grow the ballast file until at most ``left_bytes`` are free."""
+        """Fill the disk by growing a filler file (the ballast), until at most ``left_bytes`` are free."""
         free = shutil.disk_usage(self._mount).free - left_bytes
         try:
             with self._ballast.open("ab", buffering=0) as file:

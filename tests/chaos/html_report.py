@@ -108,7 +108,7 @@ class Charts:
         return {"data": data, "layout": self._layout(280) | layout}
 
     def _line(self, name: str, values: dict[int, float]) -> dict[str, Any]:
-        """Return a line that is interrupted where values are missing, as when a node is down."""
+        """Return one line of a chart. The line has gaps where values are missing, such as while a node is down."""
         intervals = sorted(values)
         usual = median([later - earlier for earlier, later in pairwise(intervals)] or [1])
         points: list[tuple[float | None, float | None]] = []
@@ -135,7 +135,7 @@ class Charts:
         return {"data": [bars], "layout": self._layout(height) | layout}
 
     def _layout(self, height: int) -> dict[str, Any]:
-        # With fixed margins, the same time is at the same place in all charts.
+        # Use fixed margins, so that the time axes of all charts line up.
         margin = {"l": 120, "r": 190, "t": 10, "b": 40, "autoexpand": False}
         x_axis = {"range": [0, self._length_s / 60], "ticksuffix": " min", "hoverformat": ".2f"}
         return {"height": height, "margin": margin, "xaxis": x_axis}

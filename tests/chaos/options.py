@@ -125,9 +125,11 @@ class Options(NamedTuple):
     only: int = 0  # run only this round, counted from 1
     keep: bool = False
     out: str = ""
-    alone: bool = False  # one fault at a time
+    # Whether every round injects only one fault at a time.
+    alone: bool = False
     backend: str = "raft"
-    report: str = ""  # the HTML file
+    # The path of the HTML report, or "" for no report.
+    report: str = ""
     balancer: bool = False  # the application reaches the nodes through HAProxy
 
     @property
@@ -137,7 +139,7 @@ class Options(NamedTuple):
 
     @property
     def node_count(self) -> int:
-        """The number of nodes. PostgreSQL has one for each of the four ways to connect."""
+        """The number of nodes. A PostgreSQL run has at least four, to test four ways of connecting to the database."""
         return max(self.nodes, 4) if self.backend == "postgres" else self.nodes
 
     @property

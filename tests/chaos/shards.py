@@ -111,7 +111,7 @@ class Load:
             try:
                 await client.delete(task)
             except raftq.OutcomeUnknown:
-                # The task is either deleted or will be redelivered.
+                # The deletion has an unknown outcome: either the task is gone, or it will be delivered again.
                 self._maybe_deleted.add(task.id)
                 raise
             self._done[task.id] += 1
@@ -254,7 +254,7 @@ async def kill_leader(shards: Shards, checker: Checker, loads: Sequence[Load]) -
 
 
 async def kill_majority(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
-    """Kill two of three nodes of ``mail``."""
+    """Kill two of the three nodes of the shard ``mail``, so that the shard loses its quorum."""
     shop, mail, *_ = loads
     dead = [member.id for member in shards.members_of("mail")][:2]
     async with measuring(loads):

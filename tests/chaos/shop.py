@@ -143,7 +143,10 @@ class Shop:
         return chunks == list(range(CHUNKS))
 
     def polling(self, name: str) -> bool:
-        """Check that a new job runs although older jobs, which poll for it, use up the function's rate limit."""
+        """Check that a new job is not starved by older jobs that use up the function's rate limit.
+
+        The older jobs run again and again until the new job has run.
+        """
         older = [f"{name}/{number}" for number in range(2)]
         with self._app.batch():
             for job_name in older:
@@ -161,7 +164,10 @@ class Shop:
         return wait_for_runs([*slow, name])
 
     def strict(self, name: str) -> bool:
-        """Run two strictly ordered groups. The first job enqueued in each is delayed, so it must run last."""
+        """Run two groups of strictly ordered jobs.
+
+        The first job enqueued in each group has a delay, so it becomes ready last, and must run last.
+        """
         groups = [f"{name.rsplit(maxsplit=1)[-1]}/{suffix}" for suffix in "ab"]
         with self._app.batch():
             for group in groups:
@@ -194,8 +200,8 @@ def main(prefix: str, *addresses: str) -> None:
         path = f"{prefix}{first}"
         rotated = addresses[first:] + addresses[:first]
         url = rotated[0] if "://" in rotated[0] else "raftq://" + ",".join(rotated)
-        # Nodes cache, index and log a claim differently if it names many queues. So every second worker has enough
-        # functions to send such wide claims.
+        # Nodes handle a claim differently if it names more than ``MAX_NARROW_QUEUES`` queues. To test such claims, give
+        # every second worker extra functions that are never called. Each function has a queue.
         idle_functions = MAX_NARROW_QUEUES + 1 if first % 2 == 0 else 0
         shop = Shop(path, url, idle_functions)
         turns = (shop.polling, shop.slow_group, shop.strict)

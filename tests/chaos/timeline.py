@@ -29,7 +29,7 @@ _LONG_POLLS: Final = frozenset({"claim", "deq"})
 
 
 class Sample(NamedTuple):
-    """One measurement."""
+    """One measurement of a process's resource usage."""
 
     at_s: float
     process: str

@@ -10,7 +10,10 @@ from tests.workloads.text import Numbered
 
 
 def evidence(history: History, limited_queue: str, undecided: Collection[str]) -> Counter[str]:
-    """Return the counts by name. ``undecided`` names the histories whose linearizability search gave up."""
+    """Return how often each kind of event, such as "acknowledged inserts", occurs in the history.
+
+    ``undecided`` names the registers and queues for which the linearizability check gave up without a result.
+    """
     counts: Counter[str] = Counter()
     dependents = {id_ for call in history.done("modify") for id_, _ in links_of(call)}
     for call in history.calls:

@@ -22,7 +22,7 @@ def dependency_order(history: History) -> Iterator[str]:
         id_: call.index
         for call in history.calls
         if call.attempts <= 1
-        # A retried call may have been applied before the log index that it reports.
+        # Retried calls are excluded above, because they may have been applied before the log index that they report.
         and is_acknowledged_write(call)
         for id_ in deleted_ids(call)
     }

@@ -16,9 +16,11 @@ from typing import Final, NamedTuple
 
 from tests.checkers.history import DONE, REFUSED, UNKNOWN
 
-GRID_MS: Final = 1_000  # every interval is a multiple of this, and longer than the jitter
+# Every schedule's interval is a multiple of this duration, and is longer than the schedule's jitter.
+GRID_MS: Final = 1_000
 INTERVALS_MS: Final = (GRID_MS, 2 * GRID_MS)
-# A node plans the next run by its own estimate of the log time, which may be ahead.
+# The tolerance for the time of a schedule's next run. A node computes that time from its own estimate of the log time,
+# and the estimate may be ahead.
 _CLOCK_ERROR_MS: Final = 600
 
 
@@ -52,8 +54,10 @@ class ScheduleCall:
     ended_ns: int = 0
     status: str = UNKNOWN
     definition: int | None = None
-    is_paused: bool = False  # in the reply of a get
-    run_id: str = ""  # in the reply of a trigger
+    # For a get call: whether the response showed the schedule as paused.
+    is_paused: bool = False
+    # For a trigger call: the id of the job that the call has enqueued.
+    run_id: str = ""
 
 
 class Run(NamedTuple):
@@ -79,7 +83,7 @@ class ScheduleHistory:
 
 
 class _Effect(NamedTuple):
-    """A call that was not refused, and the log times between which it has taken effect, if at all."""
+    """A call that may have taken effect, with the earliest and the latest log time at which that can have happened."""
 
     call: ScheduleCall
     from_ms: float
@@ -172,7 +176,11 @@ class _Schedule:
         return self._holds(ends_definition, sets_definition, from_ms, until_ms)
 
     def _triggers_of(self, run: Run) -> list[_Effect]:
-        """Return the trigger call that enqueued a run or, failing that, the unacknowledged triggers that could have."""
+        """Return the trigger calls that may have enqueued ``run``.
+
+        If a trigger's response names the run, return only that call. Otherwise, return the matching triggers whose
+        outcome is unknown.
+        """
         unknown = [
             effect
             for effect in self._triggers
@@ -247,7 +255,9 @@ class _Schedule:
             yield f"schedule stopped: {self._shape.key} has not run since the faults ended"
 
     def _check_missed_times(self) -> Iterator[str]:
-        """Check that an active schedule's next run is due within one interval of its last run's end or last change.
+        """Check that an active schedule skips no run.
+
+        After a run ends or the schedule is changed, the next run must be due within one interval.
 
         A fault can delay a run, but does not change its scheduled time. So this check detects a stalled schedule even
         if a later change has restarted it.

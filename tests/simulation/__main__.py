@@ -121,7 +121,8 @@ def run(options: argparse.Namespace) -> int:
         log,
         jobs=options.jobs,
     )
-    gc.freeze()  # spares the forked processes from scanning the objects that are already loaded
+    # Freeze the loaded objects, so that the garbage collectors of the forked processes do not scan them.
+    gc.freeze()
     for number in STOP_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignoring SIGHUP under nohup
             signal.signal(number, lambda _number, _frame: series.interrupt())

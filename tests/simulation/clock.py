@@ -55,7 +55,7 @@ class ProcessClock:
     def set_rate(self, rate_ppm: int) -> None:
         """Change the clock's rate from now on."""
         self._base_ns = self.monotonic_ns()
-        # So that the change of rate does not make the clock jump.
+        # Apply the new rate only to the time from now on, so that the clock does not jump.
         self._since_ns = self._world.now_ns
         self._rate_ppm = rate_ppm
 

@@ -428,7 +428,10 @@ def finalize_upgrade_with_old_members(patch: Any) -> None:
 
 
 class Mutant(NamedTuple):
-    """A bug. ``caught_by`` is the random run that catches it, or a script if random runs rarely do."""
+    """A deliberate bug, and the test that detects it.
+
+    ``caught_by`` holds the options of a random run. For a bug that random runs rarely trigger, it is a scripted test.
+    """
 
     description: str
     apply: Callable[[Any], None]

@@ -8,7 +8,8 @@ class Options(NamedTuple):
 
     seed: int
     nodes: int = 3
-    seconds: float = 60.0  # the duration of the fault phase, which the liveness phase follows
+    # How long faults are injected, in virtual time. Healing and checking take extra time.
+    seconds: float = 60.0
     faults: tuple[int, ...] | None = None  # the numbers of the faults to inject
     clients: tuple[int, ...] | None = None  # the numbers of the clients to run
     mutant: str = ""  # the name of a bug to inject into all nodes

@@ -53,7 +53,8 @@ class OrphanedLeases:
         return cancel
 
     def _watched_handoff(self, index: int, number: int, claim: Claim, outcome: Outcome) -> None:
-        if type(outcome) is Claimed:  # a replayed response leases no further task
+        # Exclude the subclass ``ClaimReplayed``, which repeats an earlier response and leases no new task.
+        if type(outcome) is Claimed:
             self._handed.setdefault(number, []).extend(outcome.tasks)
             self._expect_one_effect(number)
         self._on_handoff(index, number, claim, outcome)
@@ -64,7 +65,8 @@ class OrphanedLeases:
 
     def _expect_one_effect(self, number: int) -> None:
         response = self._responses.get(number)
-        if response is None or isinstance(response, ClaimReplayed):  # it omits expired leases
+        # Skip a response that was replayed for a retry, because it rightly omits tasks whose leases have expired.
+        if response is None or isinstance(response, ClaimReplayed):
             return
         received = {(row.id, row.version) for row in response.tasks}
         for row in self._handed.pop(number, ()):
@@ -88,7 +90,9 @@ class OrphanedLeases:
 
     def _is_orphaned(self, claim: Claim, row: TaskRow) -> bool:
         machine = self._node.running.applier.machine
-        if key := record_key_of(claim):  # a retry may have delivered the task at another node
+        # If the claim has an idempotency key, the client may have received the task by retrying at another node. So
+        # check the stored outcome for that key first.
+        if key := record_key_of(claim):
             record = machine.keys.get(key)
             if record is None or type(record.outcome()) is not Claimed:
                 return False

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 
-# Reduce the node's batch sizes, so that even a small snapshot is written and sent in many steps, and tasks with the
-# same arrival time need several log entries to become ready.
+# Smaller replacements for the node's batch sizes. With them, even a small snapshot is written and sent in many steps.
+# Likewise, tasks with the same arrival time need several log entries to become ready.
 BATCHES: Final = (
     (log_time, "MAX_ARRIVALS", 9),
     (memory_log, "MAX_RUN_BYTES", 2 << 10),
@@ -178,7 +178,7 @@ class Probe:
         replica.replace = watched_replace
 
     def _watch_snapshots(self, compactor: Any) -> None:
-        """Count the snapshots that are begun to shorten a restart."""
+        """Count the snapshots that the node takes at shutdown, or because replaying its log would take too long."""
         counts = self.node.cluster.coverage.counts
         take_snapshot = compactor._take_snapshot
 
@@ -213,7 +213,8 @@ class Probe:
             setattr(files, method, counted)
 
         def watched_clear(numbers: list[int]) -> None:
-            # The node deliberately lacks values until it installs the leader's snapshot.
+            # The node discards these value files on purpose, and gets the values back with the leader's snapshot. Set
+            # the flag, so that unreadable values are not reported as violations.
             self.node.has_corrupt_values = True
             clear(numbers)
 

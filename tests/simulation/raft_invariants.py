@@ -22,10 +22,11 @@ class RaftInvariants:
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
         self._leaders: dict[int, str] = {}  # term -> the leader's incarnation
-        # From (index, term) to (term of the entry before, CRC).
+        # Maps each log entry's (index, term) to the term of the preceding entry and the CRC of the entry's own data.
         self._entries: dict[tuple[int, int], tuple[int, int]] = {}
         self.committed: dict[int, tuple[int, int]] = {}  # index -> (term, crc)
-        self._last_committed_in: dict[int, int] = {}  # term of the commit -> index
+        # For each term, the highest log index that was committed during that term.
+        self._last_committed_in: dict[int, int] = {}
         self._configurations: dict[int, Any] = {}  # index -> members
         self._states: dict[int, Any] = {}  # index -> a cheap summary of the state machine
         self._digests: dict[int, str] = {}
@@ -99,7 +100,7 @@ class RaftInvariants:
 
     def on_restore(self, incarnation: str, index: int, members: Any) -> None:
         """Check that a loaded snapshot has the configuration that was in effect at its ``index``."""
-        # At its first start, a node has the list of members with which it forms or joins the cluster.
+        # Index 0 means a node's first start. There is nothing to compare yet, so only record the initial members.
         if not index:
             self._configurations.setdefault(0, members)
             return

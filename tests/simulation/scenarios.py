@@ -1,4 +1,4 @@
-"""Short scenarios on a whole simulated cluster. Each creates just the condition that exposes a mutant.
+"""Short scenarios on a whole simulated cluster. Each sets up the condition that exposes an injected bug (a mutant).
 
 A scenario returns a description of the violations, or "" if there were none.
 """
@@ -92,12 +92,12 @@ def the_followers_have_smaller_disks() -> str:
 
 
 def large_values_fill_one_follower() -> str:
-    """One disk is too small for the value files of a backlog that the others can hold."""
+    """One follower's disk is too small for a backlog's value files, which fit on the other nodes' disks."""
     return backlog(Shape((1_000 << 10, 1_000 << 10, 600 << 10), 4_000, kept_share=0.22))
 
 
 def small_values_fill_one_follower() -> str:
-    """One disk is too small for the snapshots of a backlog that the others can hold."""
+    """One follower's disk is too small for a backlog's snapshots, which fit on the other nodes' disks."""
     return backlog(Shape((1_400 << 10, 1_400 << 10, 300 << 10), 400, restarts=True))
 
 
@@ -113,13 +113,13 @@ def many_producers_fill_all_disks() -> str:
 
 
 def tiny_tasks_fill_three_of_five_disks() -> str:
-    """Tasks take far more room than their log entries, and followers stop at different times."""
+    """Tiny tasks need far more space than their log entries, and fill the followers' disks at different times."""
     sizes = (1_600 << 10, 800 << 10, 500 << 10, 1_600 << 10, 400 << 10)
     return backlog(Shape(sizes, value_bytes=40, producers=12, restarts=True))
 
 
 def all_tasks_of_a_full_disk_fail() -> str:
-    """The errors of a backlog need more space than its values."""
+    """Workers fail every task on a full disk, with error messages that are much larger than the tasks' values."""
     return backlog(Shape((400 << 10,), value_bytes=40, error_bytes=2_000))
 
 
@@ -300,7 +300,10 @@ def many_workers_wait() -> str:
 
 
 def a_greedy_token_is_revoked() -> str:
-    """One token opens as many long polls as it can, and is revoked. Another token's long poll must get the task."""
+    """A client opens as many long polls as its access token allows, and then the token is revoked.
+
+    A new task must go to the long poll of a client with another token.
+    """
     received: list[str] = []
 
     def wait(node: SimNode) -> None:
@@ -326,7 +329,7 @@ def a_greedy_token_is_revoked() -> str:
 
 
 def two_tokens_use_the_same_key() -> str:
-    """Two clients with a token each use one idempotency key, and both repeat their requests at other nodes."""
+    """Two clients with different access tokens use the same idempotency key, and both retry at other nodes."""
     with simulation_environment():
         simulation = Simulation(Options(1, 3, 5.0, faults=(), clients=()))
         gateway = simulation.gateway

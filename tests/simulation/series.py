@@ -126,7 +126,7 @@ class Series:
         self.summaries: list[Summary] = []
 
     def interrupt(self) -> None:
-        """Make ``carry_out`` kill its runs and return. Safe to call from a signal handler.
+        """Make ``run_all`` kill its child processes and return. Safe to call from a signal handler.
 
         A handler must not raise instead: an exception during a fork is either ignored by an at-fork hook, or leaves a
         process that nothing kills.
@@ -188,7 +188,10 @@ class Series:
         return _Job(options, process, receiver, time.monotonic())
 
     def _wait(self) -> list[Summary] | None:
-        """Return the runs that have ended, perhaps none yet, or None if the series was interrupted."""
+        """Wait for runs to end, and return their summaries.
+
+        Return an empty list if no run has ended within ``PROGRESS_S``, and None if the series was interrupted.
+        """
         ready = wait([self._interrupted, *(job.result for job in self._running)], PROGRESS_S)
         if self._interrupted in ready:
             return None

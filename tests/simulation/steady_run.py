@@ -1,4 +1,4 @@
-"""A simulated cluster under a light load, whose faults a test chooses."""
+"""A simulated cluster under a light load. It has no random faults: each test injects the faults that it needs."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

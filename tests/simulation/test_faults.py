@@ -1,4 +1,4 @@
-"""A fault finds a victim in any state of the cluster."""
+"""Fault injection must find a node to hit, whatever state the cluster is in."""
 
 from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from tests.simulation.cluster import Cluster

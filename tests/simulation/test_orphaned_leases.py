@@ -1,4 +1,7 @@
-"""The leader hands a task to a claim that waits at a follower, just after their link was cut."""
+"""Tests of a long-polling claim at a follower that is cut off from the leader.
+
+Just after the cut, the leader leases a task to the claim (a handoff), but cannot tell the follower.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -16,13 +19,14 @@ KEYS = pytest.mark.parametrize("key", ["", "k"])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    # Disable rolling upgrades, because they restart nodes in the middle of a test.
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
     with simulation_environment():
         yield
 
 
 class WaitingClaim(Run):
-    """A cluster with a claim that has waited at a follower for 0.3 s of its one second."""
+    """A cluster in which a follower holds a long-polling claim. The claim was sent 0.3 s ago, with a timeout of 1 s."""
 
     def __init__(self, key: str) -> None:
         super().__init__(1)
@@ -74,7 +78,10 @@ def test_claim_has_an_unknown_outcome_and_its_task_is_released_after_the_outage(
 
 
 def claim_with_a_late_handoff(key: str) -> WaitingClaim:
-    """The wait ends before its node hears of the handoff, and while a second task is ready."""
+    """Return a run in which a long poll times out before its node learns that the leader has leased it a task.
+
+    A second task is ready at that moment, so a faulty node could lease both tasks.
+    """
     run = WaitingClaim(key)
     run.hand_over()
     run.at_leader(modify(inserts=[op.Insert("/q", "second")]))

@@ -1,4 +1,4 @@
-"""A node that restarts without a quorum restores the state that it has served, or refuses to answer."""
+"""A node that restarts without a quorum must not serve older data than before. It may refuse to answer instead."""
 
 from collections.abc import Iterator
 
@@ -20,13 +20,14 @@ TASKS = 5
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    # Disable rolling upgrades, because they restart nodes in the middle of a test.
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
     with simulation_environment():
         yield
 
 
 def survivor(*, idle_s: float, is_leader: bool = True) -> tuple[Run, SimNode]:
-    """Insert tasks at one node, cut the power of all nodes ``idle_s`` later, and start only that one."""
+    """Insert tasks through a node, cut the power of all nodes ``idle_s`` later, and restart only that node."""
     run = Run(1).form()
     node = run.leader() if is_leader else run.follower()
     for number in range(TASKS):

@@ -47,7 +47,7 @@ class RestoreSimulation(Simulation):
         try:
             await node.backend.import_state(self.backup)
         except BackendError as error:
-            # An earlier attempt may have completed the import meanwhile, and clients have gone on.
+            # A refusal is expected if an earlier attempt has completed the import. Any other refusal is a violation.
             if error.code == "import_refused" and not self.is_restored():
                 self.cluster.checker.report(error.detail)
 

@@ -32,7 +32,7 @@ print(simulate(Options({seed}, 3, {seconds})).trace_hash)
 
 
 @pytest.mark.slow
-# The small sample omits three nodes, which test_simulated_mutants.py covers.
+# The reduced test run skips three-node clusters, because test_simulated_mutants.py already simulates them.
 @pytest.mark.parametrize("nodes", bounded([5], [3, 5]))
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simulate_finds_no_violation(seed: int, nodes: int) -> None:
@@ -75,13 +75,19 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 @pytest.mark.slow
 def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
-    """The follower's state is smaller than the drained leader's, and the last snapshot still has the backlog."""
+    """A follower with a full disk needs a new snapshot, because the leader's last snapshot still has the backlog.
+
+    With this seed, the follower's state is even smaller than the leader's state after the backlog is drained.
+    """
     assert simulate(Options(93_000, 3, 60.0, faults=(), clients=())).violations == []
 
 
 @pytest.mark.slow
 def test_follower_that_fills_up_during_each_transfer_gets_newer_snapshot() -> None:
-    """Each attempt makes progress at first, so the transfer of the backlog's snapshot never counts as stalled."""
+    """The leader must stop resending a snapshot that is too large for the follower's disk.
+
+    With this seed, each transfer makes progress until the disk is full, so the leader never sees it as stalled.
+    """
     assert simulate(Options(93_019, 3, 60.0, faults=(), clients=())).violations == []
 
 
@@ -118,7 +124,7 @@ def test_feature_clients_catch_a_snapshot_without_used_rate_tokens(
 ) -> None:
     monkeypatch.setattr(RateLimits, "items", lambda _self: iter(()))
     clients = tuple(range(len(RECORDED_CLIENTS), len(RECORDED_CLIENTS) + 4))
-    # A new field changes the generated requests, and with them the first seed that catches the bug.
+    # Try many seeds, because each new API field changes the generated requests, and so which seeds catch the bug.
     runs = (simulate(Options(seed, 3, 15.0, clients=clients)) for seed in range(80, 150))
     violation = next(violation for run in runs for violation in run.violations)
     assert any(text in violation for text in ("digest", "differs", "divergent state"))

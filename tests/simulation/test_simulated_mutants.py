@@ -1,4 +1,4 @@
-"""Each mutant is caught by the run or the script that the table names, and only because of the bug."""
+"""For each injected bug (mutant), the test in its ``caught_by`` must fail with the bug, and pass without it."""
 
 import pytest
 

@@ -17,7 +17,8 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    # Disable rolling upgrades, because they restart nodes in the middle of a test.
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
     # Use the Python client's timeout.
     monkeypatch.setattr("tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0)
     with simulation_environment():
@@ -128,7 +129,9 @@ def test_disk_watch_logs_slow_disks_once_and_then_no_stall(sync_s: float) -> Non
         slow_down(run.nodes, sync_s)
         run.wait(2 + 3 * sync_s)
         assert sum("writes are slow" in call.args[0] for call in log.warning.mock_calls) == 3
-        log.reset_mock()  # the first slow sync looks like a stall until it completes
+        # Discard the log messages so far, because a node takes its first slow sync for a stalled disk until it
+        # completes.
+        log.reset_mock()
         run.wait(10 * sync_s)
         assert log.mock_calls == []
         slow_down(run.nodes, 0.001)
@@ -172,7 +175,7 @@ def test_transfer_moves_the_leadership_if_all_disks_are_slow(sync_s: float) -> N
     slow_down(run.nodes, sync_s)
     run.wait(3 * sync_s)
     leader = run.leader()
-    # Begin just after an append, when the transferee is a whole sync away from having the log.
+    # Begin the leadership transfer at the worst moment: just after an append, which the next leader has yet to sync.
     log = leader.engine._config_log.memory
     last_index = log.last_index
     run.wait(3 * sync_s, lambda: log.last_index > last_index)

@@ -16,7 +16,8 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    # Disable rolling upgrades, because they restart nodes in the middle of a test.
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
     # Use the Python client's timeout.
     monkeypatch.setattr("tests.simulation.gateway.CLIENT_TIMEOUT_S", 30.0)
     with simulation_environment():
@@ -131,5 +132,6 @@ def test_concurrent_writes_take_one_round_trip() -> None:
     for _ in range(100):
         writes.append(insert(run, run.leader(), [b"1"]))
         run.wait(0.005)
-        # Writes that are 0.12 s old must be done: one round trip, plus time for the disks.
+        # All but the last 23 writes are at least 0.12 s old. That covers one round trip and the disk syncs, so those
+        # writes must be done.
         assert all(statuses == [DONE] for statuses in writes[:-23])

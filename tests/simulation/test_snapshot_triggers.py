@@ -1,4 +1,4 @@
-"""The snapshots that shorten a restart lose nothing, and cost no availability."""
+"""Nodes take extra snapshots so that they restart faster. These snapshots must not lose data or cause an outage."""
 
 import errno
 from collections.abc import Iterator
@@ -19,7 +19,8 @@ TASKS = 20
 
 @pytest.fixture(autouse=True)
 def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)  # an upgrade restarts nodes
+    # Disable rolling upgrades, because they restart nodes in the middle of a test.
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
     with simulation_environment():
         yield
 
@@ -52,7 +53,8 @@ def await_restart(run: Run, node: SimNode) -> int:
 
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_follower_catches_up_from_the_log_after_ten_seconds(changes_leader: bool) -> None:
-    # A leader retains the entries that a lagging follower needs, but a new leader has retained only ``bytes_kept``.
+    # A leader keeps the log entries that a lagging follower needs, even if ``bytes_kept`` is 0. Other nodes keep only
+    # ``bytes_kept`` of their log. So use the default value if one of those nodes will become the leader.
     bytes_kept = CompactionLimits().bytes_kept if changes_leader else 0
     run = formed(3, 0.05, entries_kept=0, bytes_kept=bytes_kept).start_clients()
     counts = run.cluster.coverage.counts

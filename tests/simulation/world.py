@@ -36,7 +36,8 @@ class World:
         self.seed = seed
         self.now_ns = 0
         self.events = 0
-        self.is_in_turn = False  # some process is running
+        # Whether a simulated process is in the middle of an iteration of its event loop.
+        self.is_in_turn = False
         self._heap: list[tuple[int, int, Event]] = []
         self._count = 0
         self._hash = blake2b(digest_size=16)

@@ -18,7 +18,10 @@ LONG_MS: Final = 3_600_000
 MAX_CALLS: Final = 24  # the maximum length of the history of one register or queue
 
 Step = tuple[Any, bool] | None
-"""(The operation with its result, whether the outcome is known), or None if the call had no effect and no result."""
+"""A call to record, as a pair: the operation with its result, and whether the call's outcome is known.
+
+None means that there is nothing to record, because the call had no effect and no result.
+"""
 
 
 class SharedTarget:

@@ -24,7 +24,7 @@ NUMBERED: Final = "t"
 LIMITED: Final = "few"
 QUEUES: Final = (SHARED, OTHER, NUMBERED, LIMITED)
 _SIZES: Final = (0, 0, 20, 200, 3_000)
-# The share of values that have ``HUGE_BYTES``, which exceeds a log segment of a simulated node.
+# The fraction of task values that are padded to ``HUGE_BYTES``, which is more than a simulated node's log segment.
 HUGE_SHARE: Final = 0.005
 HUGE_BYTES: Final = 40_000
 # The probability that a step of a ``LargeProducer`` inserts a value: about once in eight seconds.
@@ -63,7 +63,10 @@ class TaggingClient(DocumentClient):
 
 
 class Producer(TaggingClient):
-    """Inserts one to three tasks per request, usually with an idempotency key. The last may depend on the others."""
+    """A client that inserts one to three tasks per request, usually with an idempotency key.
+
+    Sometimes the last task of a request depends on the request's other tasks.
+    """
 
     async def step(self) -> None:
         tags = tuple(self.new_tag() for _ in range(self.rng.choice((1, 1, 2, 3))))
@@ -138,7 +141,7 @@ class Worker(TaggingClient):
                 "attempt": row.attempt + 1,
                 "err": "again",
             }
-            # Tasks in TaskQ's queue stay there, because EntroQ clients cannot read their binary values.
+            # Never move a task out of the TaskQ clients' queue, because EntroQ clients cannot read its binary value.
             if not row.queue.endswith(f"/{NUMBERED}"):
                 change["queue"] = self.queue()
             document["changes"] = [target | change]

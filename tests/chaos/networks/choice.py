@@ -10,7 +10,7 @@ from tests.chaos.networks.proxies import Proxies
 async def choose_network(
     hosts: list[str], say: Callable[[str], None], *, proxies: bool = False
 ) -> Network:
-    """Return network namespaces, or TCP proxies if they are asked for or namespaces are unavailable."""
+    """Return a network of Linux namespaces. Use TCP proxies if ``proxies`` is set or namespaces are unavailable."""
     why_not = "--proxies" if proxies else await why_unavailable()
     if why_not:
         say(f"using TCP proxies instead of network namespaces ({why_not})")

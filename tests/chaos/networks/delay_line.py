@@ -11,11 +11,15 @@ from typing import Final
 # From linux/if_tun.h.
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
-_DESTINATION: Final = slice(16, 20)  # in an IPv4 header
+# The position of the destination address in an IPv4 header.
+_DESTINATION: Final = slice(16, 20)
 
 
 class DelayLine:
-    """A TUN interface that forwards each packet after ``delay_s``, from the namespace in which it was created."""
+    """A virtual (TUN) network interface that holds each packet for ``delay_s``, and then sends it on.
+
+    Packets are sent from the network namespace in which this object was created.
+    """
 
     def __init__(self, name: str, delay_s: float) -> None:
         self._delay_s = delay_s

@@ -1,1 +1,1 @@
-"""The nemesis: faults, grouped by component. Each is a function of a ``FaultContext`` and a random generator."""
+"""The faults that a simulation injects. Each is a function of a ``FaultContext`` and a random generator."""
