@@ -84,6 +84,9 @@ def celery(
     imported. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon as raftq has it. If something is
     not imported, stderr lists it and the exit code is 1.
     """
+    if management and "@" in management:
+        raise click.UsageError("--management takes no user: it uses the credentials of BROKER_URL")
+
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
     from raftq.adapters.celery.layout import parse_location
@@ -112,8 +115,6 @@ def _import_from_rabbitmq(
 ) -> int:
     from raftq.adapters.backlogs import celery_rabbitmq as rabbitmq
 
-    if management and "@" in management:
-        raise click.UsageError("--management takes no user: it uses the credentials of BROKER_URL")
     not_imported = Counter[str]()
     with rabbitmq.create_connection(source) as broker:
         management_api = rabbitmq.management_api(broker, management)
