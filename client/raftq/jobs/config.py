@@ -30,7 +30,8 @@ _LIMITS: Final = (
     "batch_wait_ms",
     "batch_per_group",
 )
-DEFAULT_POOL: Final = "default"  # the pool of functions and workers that name none
+# The worker pool of each function and worker for which no pool is specified.
+DEFAULT_POOL: Final = "default"
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -155,7 +156,10 @@ def check_pool(owner: str, pool: object) -> None:
 
 
 def config_of(queue: str, options: JobOptions) -> JobConfig:
-    """Convert the options of the function with this queue. Raise ValueError or TypeError if one is invalid."""
+    """Convert the options of ``@app.job`` to a ``JobConfig``. ``queue`` is the job function's queue.
+
+    Raise ValueError or TypeError if an option is invalid.
+    """
     backoff = options.get("backoff")
     expires = options.get("expires")
     timeout = options.get("timeout")

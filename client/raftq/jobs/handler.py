@@ -29,7 +29,8 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 
     async def run_async(task: Task, context: Context) -> Any:
         run = Run(function, task, context)
-        if commit := run.early_commit():  # the job has expired
+        if commit := run.early_commit():
+            # The job has expired, so cancel it without calling its function.
             return commit
         token = active_run.set(run)
         try:
@@ -45,7 +46,8 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
     @uses_context_call
     def run_sync(task: Task, context: Context) -> Any:
         run = Run(function, task, context)
-        if commit := run.early_commit():  # the job has expired
+        if commit := run.early_commit():
+            # The job has expired, so cancel it without calling its function.
             return commit
         token = active_run.set(run)
         try:

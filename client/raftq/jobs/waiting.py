@@ -127,7 +127,8 @@ async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task])
     queue = job.function.queue
     task = tasks.get(ref.id)
     if ref.is_by_key and (task is None or task.queue != queue or task.cancelled):
-        task = await ref.look_up(client)  # another job may have the key by now
+        # The job last seen with this key has ended. Look the key up again, because a newer job may have taken it.
+        task = await ref.look_up(client)
     if task is None or task.queue not in queues_of(queue):
         ref.check_is_sent()
         has_ended = True

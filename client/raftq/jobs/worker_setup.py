@@ -4,11 +4,12 @@ The worker claims from the queue of each function. It also stores the schedules 
 cluster. An external function is only declared in its app: a person or another program finishes its jobs, so no worker
 claims them.
 
-A worker runs the functions of its pools. It also stores the records of other pools' functions, so that the cluster can
-report a pool that has never had a worker.
+Each function belongs to a worker pool, and a worker runs only the functions of its own pools. But it registers the
+functions of the other pools too, so that the cluster can report a pool that has never had a worker.
 
-A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for
-external ones, because the workers of the others may run another release.
+The option ``only`` limits a worker to selected functions. The worker then stores schedules and limits only for the
+selected functions and for external functions. It leaves the remaining functions alone, because their workers may run
+another release.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -174,7 +175,10 @@ def _check_pools(apps: Sequence[WorkerApp], pools: Collection[str]) -> None:
 def _selected_queues(
     apps: Sequence[WorkerApp], names: Collection[str], pools: Collection[str]
 ) -> set[str]:
-    """Return the queues of the functions with these names or queues. A name selects its function in each app."""
+    """Return the queues of the functions that ``names`` selects.
+
+    Each item is a function's name or its queue. If several apps have a function with a given name, all are selected.
+    """
     if isinstance(names, str) or not names:
         raise InvalidRequest("only= takes a list of names, with at least one")
     functions = [

@@ -1,4 +1,4 @@
-"""Count the children of a workflow for its status, as in "40 of 150 children done". Pure."""
+"""Count the children of a workflow for its status, as in "40 of 150 children done". This module does no I/O."""
 
 from collections.abc import Callable, Iterator
 
@@ -19,7 +19,7 @@ class ChildCounts:
         self._unfinished = unfinished
 
     def total(self) -> int:
-        """Return the number of all children: ended, unfinished, and not yet started by a map."""
+        """Return the total number of children, including those that ``flow.map`` has yet to start."""
         return self.done + self.failed + self.unstarted + sum(1 for _ in self._unfinished())
 
     def add_end(self, *, has_succeeded: bool) -> None:

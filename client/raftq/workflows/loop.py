@@ -1,9 +1,11 @@
-"""The event loop of a workflow's body. Pure.
+"""The deterministic event loop on which a workflow's body (the user's function) runs. It does no I/O.
 
-It has no selector and no clock: it runs callbacks in order, and leaves timers to the journal. On such a loop, asyncio's
-own tasks, locks and timeouts are deterministic, except where they iterate over sets. So its futures are hashed by
-their order of creation instead of their address. They also know the order in which they have ended, which decides a
-race that the body examines later.
+The loop has no selector and no clock. It runs callbacks in order, and its timers fire on events from the journal. On
+such a loop, asyncio's own tasks, locks and timeouts are deterministic, except where they iterate over sets of futures.
+To make that order repeatable, futures are hashed by their order of creation instead of their address.
+
+Each future also records when it ended. So if the body later asks which of several futures ended first, it gets the same
+answer in each replay.
 """
 
 import asyncio
@@ -105,7 +107,7 @@ class OrderedFuture(_Ordered):
 
 
 class OrderedTask(_Ordered, asyncio.Task[Any]):
-    """A task of the body."""
+    """An asyncio task of a workflow's body. Its hash is the same in each replay."""
 
     def __init__(self, coroutine: Any, loop: "BodyLoop", name: Any, context: Any) -> None:
         self._serial = next(loop.serials)
@@ -145,7 +147,10 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self._exit: type[BaseException] = GeneratorExit
 
     def run(self, function: Callable[..., object], *args: object) -> None:
-        """Call a function on this loop, and then all callbacks that become ready. Another loop may be running."""
+        """Call a function on this loop, and then run all callbacks that become ready.
+
+        If another event loop is running in this thread, that loop is suspended during the call.
+        """
         self.runs += 1
         outer = _get_running_loop()
         caller = None if outer is None else asyncio.current_task(outer)
@@ -261,7 +266,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             raise MisuseError(
                 "as_completed starts coroutines in a random order: in a workflow, pass tasks from asyncio.create_task"
             )
-        if self._is_closed:  # the caller is a ``finally`` block of a body that is being unwound
+        if self._is_closed:
+            # While the loop closes, a ``finally`` block in the body can still create a task. Keep it from running.
             coro.close()
         task = OrderedTask(coro, self, name, context)
         self.tasks[task] = None
@@ -286,7 +292,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
 
 
 def _is_called_by_as_completed() -> bool:
-    frame = sys._getframe(1).f_back  # a documented function, despite its underscore
+    # ``sys._getframe`` is safe to use: it is documented, despite its underscore.
+    frame = sys._getframe(1).f_back
     for _ in range(_AS_COMPLETED_DEPTH):
         if frame is None:
             break

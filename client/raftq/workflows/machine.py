@@ -1,16 +1,18 @@
-"""A workflow as a function of its journal. Pure.
+"""Compute the state of a workflow from its journal, without any I/O.
 
-The body is given one event at a time, and runs until all its tasks wait. What it asks for meanwhile is a
-:class:`Command`. A command is *pending* until an entry records it, which gives it a number. Only then is it *open*, and
-may have effects.
+The body, which is the user's workflow function, is given one event at a time, and runs until all its asyncio tasks
+wait. Each step, timer or child that it asks for meanwhile is a :class:`Command`. A command is *pending* until a journal
+entry records and numbers it. From then on the command is *open*, and may have effects.
 
-Replay checks that by the time of each entry, the code has asked for exactly the commands in it, and has done what its
-metadata says (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks
-is dropped, and a *placeholder* stands for one that the code lacks.
+For each entry, a replay checks that the code has asked for exactly the entry's commands, and has done what the entry's
+metadata says (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ:
 
-A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
-could succeed while the body believes that there is nothing to refund. If the body has returned by then, the workflow is
-cancelled nevertheless, as its sender was told.
+- If the code has a timeout that the journal lacks, the timeout is dropped.
+- If the journal has a timeout that the code lacks, a *placeholder* timer stands in for it.
+
+A cancellation is *held* back from the body until all running work has ended, and the body has received the results.
+Otherwise a payment could succeed while the body believes that there is nothing to refund. Even if the body has returned
+by then, the workflow ends as cancelled, because the cancellation was already confirmed to the client.
 """
 
 import asyncio
@@ -110,7 +112,8 @@ class Command(OrderedFuture):
     key = ""  # the idempotency key
     # The JSON of a step's result and its decoded value, so that the worker that ran the step need not decode it again.
     known_result: tuple[msgspec.Raw, Any] | None = None
-    at = 0  # when the timer fires, or the next attempt begins
+    # For a timer, the time at which it fires. For a step, the time of its next attempt.
+    at = 0
     failures = 0
     last_error = snooze_reason = ""
     crashes = 0
@@ -120,7 +123,8 @@ class Command(OrderedFuture):
     # Whether this command is a failed child workflow that a requeue of its parent can continue.
     can_resume = False
     resumes = ""  # the id of the failed child that this command resumes after a requeue
-    was_undone = False  # whether it is a failed step whose undo has run nevertheless
+    # Whether this command is a step that has failed, and whose undo has run despite that failure.
+    was_undone = False
     # Whether this timer is for an absolute date. A fork postpones other timers, but not such a timer.
     is_fixed = False
     # Whether this timer stands in, during replay, for a timeout that the journal may have but the current code lacks.
@@ -185,7 +189,8 @@ class Identity(NamedTuple):
 class WorkflowMachine:
     """The state of one workflow. Close it after use."""
 
-    started_ms = 0  # when this task began the body
+    # When the body (the user's workflow function) started, as a Unix time in ms.
+    started_ms = 0
     restarted_ms = 0  # when the body called ``restart``
     progress = b"null"  # the value of ``flow.progress``, as JSON
     outcome: Outcome | None = None
@@ -197,7 +202,7 @@ class WorkflowMachine:
     def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
         self.identity = identity
         self._inferred = inferred  # patches that apply although the journal lacks them
-        self.id = identity.id  # while a copied journal is replayed, this is the original's id
+        self.id = identity.id  # in a fork: the original workflow's id, until ``_become_fork``
         self.children = ChildCounts(self._unfinished_children)
         self.loop = BodyLoop(self.timer)
         self.output = BodyOutput()
@@ -208,7 +213,7 @@ class WorkflowMachine:
         self.cancelled_timers: list[int] = []  # timer numbers, since the last journal entry
         self.discarded: list[int] = []  # steps whose streamed output is yet to be discarded
         # The next four fields collect what the body has done since the last journal entry, for the next entry.
-        self.read_signals: dict[str, str] = {}  # by signal number: why it was dropped, or ""
+        self.read_signals: dict[str, str] = {}  # signal number -> "" if read, else why dropped
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
@@ -217,8 +222,8 @@ class WorkflowMachine:
             self._become_fork, lambda: self.pending, self.replies.is_closed
         )
         self.predecessors: list[str] = []  # the ids of the workflows from which this one was forked
-        self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
-        self.entries: list[JournalEntry] = []  # the journal; a replay has reached ``entry_count``
+        self.undos: dict[Command, Any] = {}  # maps each step that can be undone to its result
+        self.entries: list[JournalEntry] = []  # the journal; the first ``entry_count`` are applied
         self.entry_count = self.event_count = self.command_count = 0
         self.payload_bytes = 0  # the total size of the results, signals and replies so far
         self._body = body
@@ -233,7 +238,7 @@ class WorkflowMachine:
         self._is_cancel_delivered = self._was_dead_lettered = False
         self._stopped: list[Command] = []  # stopped work to cancel together with the body
         self._overflow: Reject | None = None  # set when the journal has reached its size limit
-        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see ``_until``
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # for ``_until`` calls
         self._is_draining = False
         # ``failure`` uses the remaining fields to find out why the workflow failed. Times are ``event_count`` values.
         self._failures: list[tuple[int, Command]] = []  # failed commands, with the time of failure
@@ -242,7 +247,7 @@ class WorkflowMachine:
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # the timer that has fired last
         self._timeouts: list[tuple[asyncio.Task[Any], Command]] = []  # expired asyncio timeouts
-        self._body_error: BaseException | None = None  # kept in case an undo's error replaces it
+        self._body_error: BaseException | None = None  # the body's own error, not that of an undo
         self._commands_before_cancel = 0
 
     @cached_property
@@ -263,7 +268,7 @@ class WorkflowMachine:
     def _init_signals(self) -> None:
         # The unread signals, oldest first. The key is the value of the counter ``loop.runs`` at the signal's arrival.
         self._signals: dict[int, wire.Signal] = {}
-        # The future of each waiting ``receive``, with the types of its signals by name.
+        # Maps the future of each waiting ``receive`` call to the signals that it accepts, as {name: value type}.
         self.receivers: dict[asyncio.Future[Any], Mapping[str, Any]] = {}
         self.replies = Replies()
         self.decoded = Decoded()
@@ -319,7 +324,9 @@ class WorkflowMachine:
             try:
                 for event in entry.events:
                     self.feed(entry.time, event)
-            except MisuseError as error:  # the body loops without ever waiting
+            except MisuseError as error:
+                # The body is stuck in an endless loop. The code that wrote the journal was not, so the code has
+                # changed.
                 raise CodeChanged(str(error)) from None
             self._replay_commands(entry, is_superseded=index in superseded)
             self.output.note_replayed(entry, is_superseded=index in superseded)
@@ -613,7 +620,7 @@ class WorkflowMachine:
         )
 
     def failed_children(self) -> set[str]:
-        """Return the ids of the children that the body has seen fail, or that a requeue replaces."""
+        """Return the ids of the failed children, including those that a requeue is about to start again."""
         return {
             command.row.child
             for command in chain(self.pending, (command for _, command in self._failures))
@@ -642,7 +649,8 @@ class WorkflowMachine:
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
         elif cause is not None:
-            # A step from before a cancellation cannot be requeued, because the replay would cancel it again.
+            # If the failed step began before the workflow was cancelled, only a fork can retry it. After a requeue, the
+            # replay would cancel the step again.
             is_cancelled = cause.number <= self._commands_before_cancel and not cause.row.undoes
             needs_fork = bool(final) or cause not in failed or is_cancelled
         else:
@@ -741,7 +749,7 @@ class WorkflowMachine:
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
     def discard_output(self, command: Command) -> None:
-        """Tell the readers of the stream that the body does not use the result of an ended step."""
+        """Note that the body does not use a step's result, so that the step's streamed output will be discarded."""
         if command.kind == "step" and not self.is_replaying:
             self.discarded.append(command.first_number)
 
@@ -846,8 +854,11 @@ class WorkflowMachine:
     def _can_wait(self, signal: wire.Signal, names: Collection[str]) -> bool:
         """Return whether a signal may be postponed until compatible code can read it.
 
-        It must have been sent with a typed ``Signal``, not have waited too long, and be the only unread one of
-        ``names``.
+        All of these must hold:
+
+        - The signal was sent with a typed ``Signal``.
+        - The signal has not yet been postponed for the maximum time.
+        - No other unread signal has a name in ``names``.
         """
         return (
             isinstance(signal.meta, dict)
@@ -1031,7 +1042,10 @@ class WorkflowMachine:
         return Outcome("failed", error)
 
     async def _drain(self) -> None:
-        """Cancel the body's other tasks, as ``asyncio.run`` does. Then wait for commands that it has not awaited."""
+        """Clean up after the body has ended.
+
+        Cancel its remaining asyncio tasks, as ``asyncio.run`` does. Then wait until its steps and children have ended.
+        """
         while others := [task for task in self.loop.tasks if task is not self._main]:
             for task in others:
                 task.cancel()
@@ -1093,7 +1107,8 @@ class WorkflowMachine:
     def _on_done(self, done: wire.Done) -> None:
         self.payload_bytes += len(done.result) + (size_of(done.meta) if done.meta else 0)
         command = self.open.pop(done.number, None)
-        if command is None:  # a timer that newer code has cancelled
+        if command is None:
+            # The event is for a timer that the current code has cancelled, so ignore it.
             return
         # If a timeout has expired in the journal, but the current code has no such timeout, the code is incompatible.
         # The exception is a fork that has already asked for all work that it reuses: none of that work can depend on
@@ -1143,7 +1158,9 @@ class WorkflowMachine:
         command = self.open[stopped.number]
         is_awaited_step = command.kind == "step" and not (command.done() or command.must_stop)
         if is_awaited_step and self.fork_point.is_passed:
-            return  # the current code has not cancelled this step, so the fork runs it again
+            # The original workflow cancelled this step, but the fork's code still waits for it. Ignore the event, so
+            # that the fork runs the step again.
+            return
         self._close_unsuccessful(stopped.number)
         if command.done():
             return
@@ -1173,7 +1190,8 @@ class WorkflowMachine:
         if redo.predecessors:
             self.predecessors = redo.predecessors
             self._run_name = self._seed
-            for command in self.pending:  # a fork runs these as new work, with new idempotency keys
+            # This workflow is a fork. Reset the pending commands, so that they run with new idempotency keys.
+            for command in self.pending:
                 command.first_number = 0
                 command.key = ""
                 command.resumes = ""
@@ -1211,11 +1229,11 @@ class WorkflowMachine:
         self.cancel_reason = self.cancel_reason or cancel.reason
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
-                # The cancellation was sent before this retry was due. Keep the retry in the future, so that the step
-                # does not count as running.
+                # The cancellation was sent before this step's retry was due, so the retry must not start. Keep its time
+                # in the future, because a step that is due counts as running, and would delay the cancellation.
                 command.at = max(command.at, self.loop.now_ms + 1)
-        # Turn a failure into a cancellation only if the workflow was already dead-lettered, or has run all its undos.
-        # Otherwise this could hide a failed undo, which is retried only from the dead-letter queue.
+        # A workflow that has failed becomes cancelled only if it was already dead-lettered, or has run all its undos.
+        # In all other cases it stays failed, because a failed undo can be retried only from the dead-letter queue.
         if self._has_failed() and (self._was_dead_lettered or (self.is_over() and not self.undos)):
             self.outcome = Outcome("cancelled")
         self._request_cancel()

@@ -1,22 +1,25 @@
-"""Track the signals that wait for compatible code. Pure.
+"""Track the signals that this worker's code cannot decode, and that wait for another release. Does no I/O.
 
 A value that matched its sender's type, but does not match the receiver's, probably comes from another release. So the
 ``receive`` *postpones* it: the signal stays unread, and the ``receive`` waits as if none had arrived. A postponed
 signal must not block the workflow, so it is dropped when the ``receive`` times out, is cancelled or gets another
 signal.
 
-Only a new claim can bring other code. So each claim begins with the event ``Reread``, and the workflow is suspended
-only until :meth:`PostponedSignals.reread_at`. This takes no command, so the numbers of steps do not depend on it.
+The workflow can reach a worker with other code only by being claimed again. So it is suspended only until
+:meth:`PostponedSignals.reread_at`, and each claim begins with a ``Reread`` event, which retries the decoding. No timer
+is recorded for this wait, so the numbering of the workflow's steps is not affected.
 
-Newer code could read the signal earlier in a replay, and might then take another path. So each entry names the signals
-that its worker could not read, and replay postpones them up to the last such entry, without decoding them.
+In a replay, newer code could decode the signal earlier than the original run did, and then take another path. To
+prevent that, each journal entry lists the signals that its worker could not decode. A replay keeps a signal postponed
+up to the last entry that lists it.
 """
 
 from collections.abc import Mapping
 from typing import Final
 
 MAX_WAIT_MS: Final = 24 * 3_600_000
-MAX_POSTPONED: Final = 100  # the most postponed signals in one entry, to bound its size
+# The most postponed signals that one journal entry lists. This keeps the entry small.
+MAX_POSTPONED: Final = 100
 _MIN_PAUSE_MS: Final = 60_000
 _MAX_PAUSE_MS: Final = 3_600_000
 
@@ -42,7 +45,7 @@ class PostponedSignals:
             self._last_entries[number] = entry_index
 
     def note_unreadable(self, number: str, reason: str) -> None:
-        """Have the next entry say that this code cannot read a signal, unless that entry is full."""
+        """Record for the next journal entry that a signal cannot be decoded. At most ``MAX_POSTPONED`` are recorded."""
         if len(self.unstored) < MAX_POSTPONED:
             self.unstored[number] = self._reasons[number] = reason
 
@@ -54,7 +57,7 @@ class PostponedSignals:
         return self._reasons[number]
 
     def new_reasons(self) -> dict[str, str]:
-        """Return why each newly postponed signal is unreadable, by its number. No stored entry names these yet."""
+        """Return {signal number: decoding error} for the postponed signals that no journal entry lists yet."""
         return {k: v for k, v in self.unstored.items() if k not in self._last_entries}
 
     def has_expired(self, name: str, now_ms: int) -> bool:

@@ -1,4 +1,8 @@
-"""Decide which signals a workflow still accepts, so that a limit refuses their sender instead of failing it. Pure."""
+"""Decide which signals a workflow still accepts. This module does no I/O.
+
+When too many signals are unread, further signals are refused. Their senders then get an error, and the workflow does
+not fail from a full journal.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -13,9 +17,11 @@ from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 # The limit on the total size of unread, dropped and duplicate signals in a journal. Dropped and duplicate signals count
 # because they fill the journal unnoticed: the body never sees them, and so cannot react with a restart.
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
-# The next two limits are for unread signals. A restart carries those over in one request, so the limits must stay well
-# below the maximum request size.
-# The limit per name applies once all unread signals together have ``MAX_UNREAD_BYTES``.
+# The next two limits are for unread signals. A restart copies all unread signals to the new journal in one request, so
+# both limits must stay well below the maximum request size.
+#
+# A signal name is refused once its unread signals reach this size. This limit is enforced only while the unread signals
+# of all names total at least ``MAX_UNREAD_BYTES``.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4
 # Once the unread signals reach this total size, the workflow accepts only names that its body has tried to receive.
 MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES

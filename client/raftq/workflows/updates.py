@@ -1,7 +1,8 @@
-"""Typed signals, and updates: signals with a reply. Pure.
+"""Typed signals and updates. An update is a signal that gets a reply. This module does no I/O.
 
-A reply is metadata of a journal entry, not a command, because nothing waits for it in the workflow. A replay repeats
-the body's calls of ``reply``, but the stored reply wins, because the sender may already have received it.
+A reply is stored as metadata of a journal entry, because the workflow does not wait for it as it does for a step.
+During a replay, the body calls ``reply`` again. The new value is ignored in favour of the stored reply, because the
+sender may already have received that reply.
 """
 
 import weakref

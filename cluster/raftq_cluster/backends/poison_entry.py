@@ -79,8 +79,10 @@ class Recovery:
         self.split: dict[int, str] = {}
         # The operations that are left out, by log index and position in the entry.
         self.skipped: dict[tuple[int, int], Skipped] = {}
-        self.frozen_from: int | None = None  # the first entry that does not advance the log time
-        self.stopped_at: int | None = None  # the first entry that is not in the state
+        # The log index from which the replay no longer advances the log time, because advancing it has raised.
+        self.frozen_from: int | None = None
+        # The log index at which the replay stops. That entry and all later entries are left out.
+        self.stopped_at: int | None = None
 
     def replay(self, machine: Machine, entries: Iterable[PoisonEntry]) -> bool:
         """Apply the entries after a snapshot. Return False if one raised: then ``machine`` must be discarded.

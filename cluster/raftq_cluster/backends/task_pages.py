@@ -83,10 +83,10 @@ def _sorted_run(tasks: list[Task]) -> _Run:
 
 
 class _CachedListing(NamedTuple):
-    """The tasks of a listing at one log index."""
+    """A cached list of the tasks that match a query. The query's pages are served from this list."""
 
     machine: Machine
-    as_of: int  # the log index
+    as_of: int  # the log index at which building the list began
     runs: Sequence[_Run]
     steps: Iterator[None]  # the remaining steps that fill ``runs``
 
@@ -96,7 +96,7 @@ class _CachedListing(NamedTuple):
 
 
 class TaskPages:
-    """Runs queries on a state machine, including those for pages."""
+    """Runs queries on a state machine, and serves task listings page by page."""
 
     def __init__(self) -> None:
         self._cache: dict[_Listing, _CachedListing] = {}
@@ -114,7 +114,8 @@ class TaskPages:
             value = await self._page(machine, request, moves)
         else:
             value = await _run_in_steps(machine.query_in_steps(request, now_ms))
-        # Check for a move after the query, because the prefix can move while a long query runs.
+        # Fail if the queue or namespace has moved to another shard. This check comes last, because the move can happen
+        # while a long query runs.
         if machine.prefixes.is_away(name):
             raise BackendError(*moving(name)[:2])
         return value
@@ -127,8 +128,9 @@ class TaskPages:
         cached = self._cache.get(listing)
         is_bounded = request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
-            # If a search has lost its cached listing, rebuild it without a step limit. Otherwise concurrent searches
-            # could keep evicting each other, and never finish.
+            # If this request continues a search whose listing is no longer cached, rebuild the whole listing now,
+            # ignoring ``SEARCH_STEPS``. Otherwise concurrent searches could keep evicting each other's listings, and
+            # never finish.
             is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
             cached = _CachedListing(machine, machine.index, runs, _build(machine, listing, runs))
@@ -163,7 +165,7 @@ class TaskPages:
 
 
 def _free_in_steps(runs: list[_Run]) -> None:
-    """Free one run per event loop iteration, because freeing all deleted tasks at once could block the loop."""
+    """Free the task lists in ``runs``, one per event loop iteration. Freeing all at once could block the loop."""
     if runs:
         runs.pop()
         asyncio.get_running_loop().call_soon(_free_in_steps, runs)
@@ -230,7 +232,10 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
 
 
 def _select(members: Iterable[Task | None], wanted: TaskFilter, runs: list[_Run]) -> Iterator[None]:
-    """Add the tasks that may match to ``runs``, and yield between steps. A task can be added more than once."""
+    """Collect the tasks that may match ``wanted``, and append them to ``runs`` in sorted chunks.
+
+    Yield regularly, so that other work can run. A task can be collected more than once.
+    """
     tasks = filter(None, members)
     run: list[Task] = []
     while True:
@@ -263,7 +268,10 @@ def _select_some(tasks: Iterator[Task], wanted: TaskFilter) -> tuple[list[Task],
 
 
 def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskRows:
-    """Return the next page of tasks that still exist and match. Examine tasks for at most one step."""
+    """Return the next page of tasks that still exist and match.
+
+    The page ends early after about ``TASKS_PER_STEP`` tasks were examined, so that the event loop is not blocked.
+    """
     query = page.query
     wanted = page.filter
     last_seq = cursor.last_seq
@@ -293,9 +301,10 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
 
 
 def _tasks_after(runs: Sequence[_Run], last_seq: int) -> list[tuple[int, Task]]:
-    """Return the next batch of ``(insertion number, task)``, sorted and without duplicates. Empty only at the end.
+    """Merge the sorted ``runs``, and return the next batch of ``(insertion number, task)`` after ``last_seq``.
 
-    Sorting slices of the runs is cheaper than a heap, which Python would update for each task.
+    The batch is sorted and has no duplicates. It is empty only if no task is left. The merge sorts one slice of each
+    run together, which is faster in Python than updating a heap for each task.
     """
     rests = [(run, bisect_right(run.seqs, last_seq)) for run in runs]
     rests = [(run, start) for run, start in rests if start < len(run.seqs)]

@@ -1,8 +1,8 @@
 """Submit large operations in parts. ``core/handlers/uploads`` describes the parts.
 
-A node has one upload in progress, with one part in flight. So the entries of other clients pass between the parts, and
-no entry is large. Operations of later calls of ``submit`` can overtake a large one, and a caller that needs their
-order must wait for its outcome.
+A node sends one such upload at a time, and one part at a time. So no log entry is large, and other clients' entries are
+logged between the parts. An operation that is submitted later can therefore overtake a large operation. A caller that
+depends on the order must first wait for the large operation's outcome.
 
 Until its last entry is submitted, an operation is certainly not applied. So if a part fails or has an unknown outcome,
 the operation fails with ``unavailable``. An upload is also dropped if its caller has gone (``WatchedSink``). Otherwise
@@ -99,7 +99,8 @@ class Uploader:
         self._waiting: deque[_Upload] = deque()
         self._is_sending = False
         self._is_starting = False
-        self._index = 0  # the latest log index that an upload has seen
+        # The log index of the most recent part. It is reported with outcomes that have no log entry of their own.
+        self._index = 0
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:
         """Like ``Backend.submit``. The operations of one call keep their order."""
@@ -148,7 +149,11 @@ class Uploader:
         self._start_waiting()
 
     def _start_waiting(self) -> None:
-        """Start the next upload. Loops instead of recursing, because a backend can call a sink synchronously."""
+        """Start the next waiting upload.
+
+        An upload can end synchronously, which calls this method again. To avoid deep recursion, the inner call returns
+        at once, and the outer call's loop starts the next upload.
+        """
         if self._is_starting:
             return
         self._is_starting = True

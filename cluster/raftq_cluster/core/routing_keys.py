@@ -26,7 +26,7 @@ class Part(NamedTuple):
 
     @property
     def is_task_by_id(self) -> bool:
-        """Whether this is an existing task, whose queue the operation does not name."""
+        """Whether this part is an existing task that the operation identifies only by id, without naming its queue."""
         return not self.name
 
 

@@ -1,8 +1,8 @@
 """Omit trailing default fields from tuples, so that adding a field does not change the encoding of existing data.
 
-Nodes of two versions must write and hash the same bytes until an upgrade is finalized (``rules``). So whatever encodes
-or hashes an operation passes it through :func:`trimmed_operation`, and other code builds operations at any length.
-In the state, ``field_types.with_fields`` and ``SettingsRow.stored`` do the same.
+During a rolling upgrade, old and new nodes must write and hash the same bytes (see ``rules``). So all code that encodes
+or hashes an operation first passes it through :func:`trimmed_operation`. Code that only builds operations need not trim
+them. Tuples in the state are trimmed by ``field_types.with_fields`` and ``SettingsRow.stored``.
 """
 
 from collections.abc import Sequence
@@ -36,8 +36,8 @@ def is_default(value: Any, default: Any) -> bool:
 def trimmed(fields: Any, defaults: tuple[Any, ...]) -> Any:
     """Return a plain tuple without the trailing fields that have their defaults.
 
-    The first field always stays, so that the tuple does not become empty. Some rules test for an empty tuple, and they
-    must give the same result on the proposing node, which applies the untrimmed operation.
+    The first field always stays, because the state machine treats some empty tuples specially. The node that proposes
+    an operation applies it untrimmed, so that node would diverge from the others if trimming made a tuple empty.
     """
     last = len(fields) - 1
     while last > 0 and is_default(fields[last], defaults[last]):
@@ -46,7 +46,7 @@ def trimmed(fields: Any, defaults: tuple[Any, ...]) -> Any:
 
 
 def trimmed_operation(operation: Any) -> Any:
-    """Return an operation as it is logged: with its task fields, options, ``more`` and settings trimmed."""
+    """Return an operation in the form that is logged: its nested tuples lose their trailing default fields."""
     kind = operation[KIND]
     if kind == op.MODIFY:
         _, header, claimant, inserts, changes, deletes, depends, more = operation

@@ -1,4 +1,4 @@
-"""The exception :class:`Refusal`, through which servers get every error, whatever the protocol."""
+"""The exception :class:`Refusal`, with which the service reports every error to the servers of all protocols."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -103,7 +103,8 @@ def _release_log_handlers() -> None:
     """
     for reference in [*logging._handlerList]:  # type: ignore[attr-defined] # nothing else lists them
         lock: Any = getattr(reference(), "lock", None)
-        while hasattr(lock, "_is_owned") and lock._is_owned():  # only an RLock knows its owner
+        # Release only the locks that this thread owns. Skip locks other than RLock, which do not record their owner.
+        while hasattr(lock, "_is_owned") and lock._is_owned():
             lock.release()
 
 

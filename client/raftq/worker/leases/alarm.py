@@ -16,7 +16,10 @@ class Alarm(asyncio.Event):
         self._timer: asyncio.Future[None] | None = None
 
     async def sleep_until(self, at: float) -> None:
-        """Sleep until ``at`` at the latest. The timer of an earlier sleep is kept if it fires sooner."""
+        """Sleep until the time ``at``, or until ``set`` is called.
+
+        If a timer from a previous call is still running and fires before ``at``, that timer ends the sleep early.
+        """
         self.clear()
         if at < self.at:
             self.cancel()

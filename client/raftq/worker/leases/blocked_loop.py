@@ -53,7 +53,7 @@ class FallbackRenewer:
 
     def stop(self) -> None:
         """End the thread; does not wait."""
-        # ``stop`` was already called
+        # Ignore the RuntimeError that ``release`` raises if ``stop`` was already called.
         with suppress(RuntimeError):
             self._running.release()
 

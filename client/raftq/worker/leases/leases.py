@@ -145,11 +145,12 @@ class Lease:
         """
 
         # ``ValueWrites`` records here what it has sent, and when, so that nothing is sent twice.
-        self.written = UNCHANGED  # the last contents from the handler that were written or refused
+        # The last value and job header from the handler that the node has stored or refused.
+        self.written = UNCHANGED
         self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
 
-        # Set by the task's ``TaskRun``.
+        # The ``TaskRun`` that runs this task sets the next three fields.
         self.on_end: Callable[[], None] | None = None  # called by ``end``
         self.on_cancelled: Callable[[], None] | None = None  # called by ``check_cancelled``
         # Whether the handler continues if another client changes the task. If False, the lease then counts as lost.
@@ -225,7 +226,8 @@ class LeaseRenewer:
         self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
         self._watched: set[str] = set()  # the ids of the tasks that ``watch`` polls
-        self._request_done = asyncio.Event()  # wakes ``pin`` after a renewal, write or fallback
+        # This event is set whenever a renewal or a write ends, to wake the ``pin`` calls that wait for that.
+        self._request_done = asyncio.Event()
         # Large requests ("uploads") are sent one at a time. This future completes when the last in line has ended.
         self._last_upload: asyncio.Future[None] | None = None
 
@@ -292,7 +294,7 @@ class LeaseRenewer:
             await self._request_done.wait()
 
     def unpin(self, lease: Lease) -> None:
-        """Resume the renewals of a pinned lease."""
+        """Resume the renewals of a lease, which ``pin`` or ``try_pin`` has paused."""
         lease.is_pinned = False
         self._wake_for_idle([lease])
 
@@ -305,7 +307,7 @@ class LeaseRenewer:
             await self.pin(lease)
             self._begin_request([lease])
             self.unpin(lease)
-            # In the background, so that the new version is recorded even if the caller is cancelled.
+            # Write in a background task, so that the new version is recorded even if the caller is cancelled.
             writing = self._spawn(self._write_expired_leases(lease, count))
             writing.add_done_callback(partial(self._end_request, [lease]))
             await asyncio.shield(writing)
@@ -387,7 +389,8 @@ class LeaseRenewer:
             await send()
         finally:
             own.set_result(None)
-            # Restore the normal renewal times. If the run continues, its next renewal shortens the lease again.
+            # The leases were extended for the upload. Treat them as having their usual length again, so that they are
+            # renewed at the usual interval. The next renewal then shortens them in the cluster too.
             for lease, granted_s in usual_s.items():
                 lease.granted_s = granted_s
                 lease.expires_at = min(lease.expires_at, self._clock.monotonic() + granted_s)
@@ -662,7 +665,8 @@ class LeaseRenewer:
             # Adopt a newer version. Also adopt a version that is older than the one known before the read, which means
             # that the cluster was restored from a backup.
             elif task.version > lease.task.version or task.version < known_versions[task.id]:
-                lease.task = task  # the lease's expiry time stays the same
+                # Leave ``expires_at`` unchanged, because reading a task does not renew its lease.
+                lease.task = task
                 lease.check_cancelled()
 
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
@@ -684,11 +688,13 @@ class LeaseRenewer:
                     raise
                 if isinstance(error, OutcomeUnknown):
                     key = error.idempotency_key
-                self._stats.failed_renewals += 1  # writes and reads count as renewals here
+                # This counter includes failed writes and reads, which have no counters of their own.
+                self._stats.failed_renewals += 1
                 _log.warning("renewal of %d leases failed, retrying: %s", count, error)
                 await self._clock.sleep(RETRY.delay_s(tries))
                 tries += 1
-                if not key:  # nothing was applied yet
+                if not key:
+                    # No attempt so far can have been applied, so the earliest possible time is now.
                     began_s = self._clock.monotonic()
 
     def _mark_lost(self, lease: Lease, reason: str) -> None:
@@ -706,7 +712,7 @@ class LeaseRenewer:
             lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
-        """Record a renewed version, unless the fallback thread or the event loop has already recorded a newer one."""
+        """Store the renewed ``task`` and its new expiry time in the lease, unless the lease is already as recent."""
         if task.version > lease.task.version:
             lease.task = msgspec.structs.replace(task, claimed_at=lease.context.task.modified)
             lease.expires_at = began_s + _remaining_s(task)
@@ -721,7 +727,8 @@ def _remaining_s(task: Task) -> float:
 class _Write(NamedTuple):
     lease: Lease
     change: Change
-    contents: Contents  # the handler's latest contents, even if they are already written
+    # The latest value and job header that the handler has set, even if an earlier request has written them.
+    contents: Contents
     status: object
 
     def mark_written(self) -> None:
@@ -766,9 +773,11 @@ class ValueWrites:
     async def send(self, key: str) -> Renewed:
         """Send the request once, with the idempotency key ``key``. It has four outcomes.
 
-        - All values are written: ``renewed`` has the new versions of the tasks.
-        - Some tasks have changed or are gone: ``lost`` names them. Nothing is written, so the others stay due.
-        - The node refuses a value, or is full (``_record_refusal``), or ``upload_bytes`` is set: both lists are empty.
+        - All values are written. The result's ``renewed`` list has the new versions of the tasks.
+        - Some tasks have changed or are gone. The result's ``lost`` list names them. No value is written, so the values
+          of the remaining tasks are sent again later.
+        - Nothing is written, and both lists are empty. Either the node has refused the request (``_record_refusal``),
+          or the request is so large that the leases must be extended first (``upload_bytes``).
         - A retryable error is raised, and the caller sends the request again.
         """
         changes = [write.change for write in self._writes]

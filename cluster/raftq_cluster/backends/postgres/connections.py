@@ -17,8 +17,9 @@ from raftq_cluster.config.settings import without_password
 # The node's timeout for one SQL statement. If it is reached, the connection is probably lost, or the commit is waiting
 # for a standby that is down.
 STATEMENT_S: Final = 7.0
-# The server's statement timeout, as a fraction of the node's. A blocked server process does not notice a closed socket,
-# so without this timeout each retry would leave a process behind. It never cancels a commit that waits for a standby.
+# The server's statement timeout, as a fraction of ``STATEMENT_S``. The server needs its own timeout, because a blocked
+# server process does not notice that the node has closed the socket. Each retry would then leave a process behind. The
+# server's timeout never cancels a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
 # After finding a usable server, wait this long for the other addresses, because one of them may have a newer log.
 WAIT_S: Final = 5.0
@@ -144,8 +145,9 @@ async def newest_host(
 
     Args:
         database: the database and the schema.
-        check: raises ``StartError`` or ``FAILURES`` for a host that cannot be used. No older one is used in its place.
-        wait_s: how long to wait for the other addresses after one has passed.
+        check: raises ``StartError`` or one of ``FAILURES`` if a host cannot be used. If the newest host fails this
+            check, the search fails. It does not fall back to a host with an older log.
+        wait_s: how long to wait for the other addresses after the first has passed ``check``.
         skipped: an address not to try.
 
     Raises:
@@ -200,7 +202,7 @@ class _Attempt:
 
 
 async def _rank_of(connection: Connection, schema: str) -> Rank:
-    """Return the rank of a server, or raise ``StartError`` if it is read-only."""
+    """Return a server's ``Rank``, which says how new its log is. Raise ``StartError`` if the server is read-only."""
     ((is_read_only, has_log),) = await connection.fetch(_HELLO, schema)
     if is_read_only:
         raise StartError(_READ_ONLY)
@@ -217,8 +219,9 @@ async def _try_all(
 ) -> None:
     """Try all addresses concurrently. Stop when all have answered, or ``wait_s`` after the first passes ``check``.
 
-    libpq tries them in turn, so a silent one would delay every connection by ``connect_timeout``. An address that
-    refuses is tried again meanwhile, because it may be a standby that is being promoted.
+    libpq alone would try the addresses in turn, so an unresponsive address would delay every connection by
+    ``connect_timeout``. An address that has failed is retried during the wait, because it may be a standby that is
+    being promoted.
     """
     loop = asyncio.get_running_loop()
 

@@ -114,7 +114,8 @@ class MemberStatuses:
         self._rollback_detector = rollback_detector
         self._me = me
         self._monotonic = monotonic
-        # What this node reports. ``advertise`` sets addresses and workers, and ``DiskWatch`` the state of the disk.
+        # The next fields go into this node's status report. ``advertise`` sets the addresses and workers, and
+        # ``DiskWatch`` sets the state of the disk.
         self._started_s = monotonic()
         self._http = self._text = ""
         # Until ``advertise`` is called, ``list`` serves as a callback that returns no workers.
@@ -127,8 +128,9 @@ class MemberStatuses:
         self._outage_ticks = 0
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
-        self._report_fields: dict[str, dict[str, Any]] = {}  # the raw reports, for relaying
-        # The reports that each peer has relayed.
+        # The same reports as they were received. They are forwarded to members that cannot reach their senders.
+        self._report_fields: dict[str, dict[str, Any]] = {}
+        # The reports that peers have forwarded for other members: forwarding peer -> member id -> report.
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
         self._disk_states: dict[str, _DiskState] = {}
         # When each member's disk state last changed. A member is absent until the first change.
@@ -145,7 +147,7 @@ class MemberStatuses:
         self.tick()
 
     def tick(self) -> None:
-        """Send this node's status report to all other members, and forget the removed ones."""
+        """Send this node's status report to all other members, and forget the members that have left the cluster."""
         is_left_out = self._engine.outage and self._has_any_leader()
         self._outage_ticks = self._outage_ticks + 1 if is_left_out else 0
         self._engine.consensus.broadcast(self._status_update())
@@ -325,8 +327,8 @@ class MemberStatuses:
             http=report.http,
             text=report.text,
             applied=report.applied,
-            # Compare with the commit index at the time of the report, because a live member has probably applied the
-            # later entries by now. For a lost member, those entries count as lag.
+            # A live member's lag is measured against the commit index at the time of its report, because it has
+            # probably applied the later entries by now. A lost member's lag is measured against the current index.
             lag=max(0, (commit if role == "lost" else report.commit_index) - report.applied),
             last_contact_ms=int(contact_age_s * 1_000) if contact_age_s < float("inf") else -1,
             version=report.version,
@@ -409,5 +411,6 @@ def _text_of(fields: dict[str, Any], name: str) -> str:
 def _field(fields: dict[str, Any], name: str, shape: type[T], default: T) -> T:
     try:
         return convert(fields.get(name, default), shape)
-    except ValidationError:  # a later version may send another shape
+    except ValidationError:
+        # A newer raftq version may send this field with another type, so treat the field as missing.
         return default

@@ -37,7 +37,7 @@ def _random() -> Random:
 
 
 async def _no_ports() -> None:
-    """Check no ports: the default of ``NodeEnvironment.try_ports``."""
+    """Do nothing. This is the default for ``NodeEnvironment.try_ports``, which checks that the ports are free."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -1,15 +1,15 @@
-"""Estimate how many tasks of a queue free workers could claim now, and since when. Only queries use the result.
+"""Estimate how many tasks of a queue could be claimed now, and how long they have waited. Only queries use this.
 
-The count is exact while at most ``MAX_GROUPS`` groups wait for a worker, or if groups have no rates, plans or batches
-of their own. Otherwise the groups that are next in turn serve as a sample of all groups. Expired tasks count until they
-are removed.
+The count is exact, unless more than ``MAX_GROUPS`` groups are waiting and groups have their own rates, plans or
+batches. In that case it is extrapolated from the groups that are next in turn. Expired tasks count until they are
+removed.
 
-A task waits for a worker from its arrival, or from when it was last held back. Otherwise a tenant at its limit would
-show the age of its whole backlog each time that one of its tasks ends, until the next claim.
+A task's waiting time starts at its arrival, and starts again whenever a limit holds the task back. So it measures a
+lack of workers, and not the age of a backlog that a limit has caused.
 
-A token bucket holds only about a second's worth of claims, which is too little to make an autoscaler react. So if a
-rate is underused, the demand assumes that half as many tasks can start as are running. That overestimates the needed
-worker slots by at most 50%.
+A rate limit's token bucket holds only about a second's worth of claims, which is too little to make an autoscaler
+react. So while a queue runs below its rate limit, the estimate assumes that the limit allows 50% more tasks than are
+running. That overestimates the needed worker slots by at most 50%.
 """
 
 from typing import Final, TypeAlias
@@ -26,7 +26,7 @@ _Work: TypeAlias = tuple[int, int]
 
 
 def demand_of(state: State, queue: Queue, now_ms: int, claimable: int) -> int:
-    """Return how many tasks workers should have slots for."""
+    """Return how many worker slots a queue needs: one for each running task and each claimable task."""
     if claimable and (queue.rate or queue.effective.rate_per_group or queue.plans):
         claimable, _ = claimable_work(state, queue, now_ms, queue.held // queue.batch_size // 2)
     return queue.held + claimable
@@ -37,13 +37,13 @@ def claimable_work(
 ) -> tuple[int, int | None]:
     """Return the number of claimable tasks, and the time since which the oldest has waited, to about a second.
 
-    The time is None if no task is claimable. If a rate limit is underused, at least ``headroom`` tasks are assumed to
-    fit into it.
+    The time is None if no task is claimable. While tasks start more slowly than a rate limit permits, that limit is
+    assumed to allow at least ``headroom`` more starts.
     """
     if queue.paused or queue.is_snoozed or queue.role == "schedules" or not queue.eligible_count():
         return 0, None
-    # Use the current time, because the log time does not advance to the next rate token or batch while no worker is
-    # waiting.
+    # Use the current time if it is later than the log time. The log time can stand still while no worker is waiting,
+    # and would then miss the rate tokens and batches that have become due.
     now_ms = max(now_ms, state.now_ms)
     count, since = _new_work(state, queue, now_ms, headroom)
     if queue.groups is not None and queue.woken():

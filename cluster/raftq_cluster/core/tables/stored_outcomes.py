@@ -8,8 +8,9 @@ with equal items is stored as one item. That takes about 60 bytes for each row i
     one row         ("a", 1, "/mail")
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
-The first column always stays a tuple, which tells the last two forms apart. So no field can be a tuple, and those of
-``TaskRow.optional`` are appended to the row one by one. Values, headers and error texts are not stored.
+The first column is never reduced to one item. So a reader can tell several rows from one row by whether the first item
+is a tuple. Because a tuple always means a column, no field of a row may be a tuple. ``TaskRow.optional`` is therefore
+flattened into the row. Values, headers and error texts are not stored.
 """
 
 from collections.abc import Sequence
@@ -152,7 +153,8 @@ def unpack_outcome(kind: int, fields: Fields) -> Outcome:
         return outcomes.Refused(
             code, detail, tuple(map(_unpack_failed_part, parts)), limit_name, limit
         )
-    if kind == MODIFIED:  # ``pack_outcome`` drops trailing empty fields
+    if kind == MODIFIED:
+        # ``pack_outcome`` has dropped the trailing empty fields, so drop their shapes too.
         shapes = shapes[: len(fields)]
     rows = [_unpack(shape, packed) for shape, packed in zip(shapes, fields, strict=True)]
     if type_ is outcomes.Settled:

@@ -25,7 +25,7 @@ MAX_SLOW_SYNC_MS: Final = 5_000
 RECENT_REPORT_MS: Final = 1_500
 # For this long after a node starts, peers may still list it as unreachable, so its broken links are not reported.
 STARTING_MS: Final = 5_000
-# The most task ids in the warning about damaged values. The node's log lists all of them.
+# The warning about damaged values lists at most this many task ids. The node's log lists every damaged task.
 MAX_LISTED_IDS: Final = 5
 # Matches the text that ``damage_warning`` returns. Nodes exchange warnings as plain text, so the kind of a warning can
 # only be recognized by its wording.
@@ -33,7 +33,7 @@ _DAMAGE_WARNING: Final = re.compile(r"the values of \d+ task\(s\) are damaged")
 
 
 def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
-    """Report the problems of all nodes that ``status``, the view of one node, shows."""
+    """Report the problems of all nodes in the cluster, based on the ``status`` that one node has returned."""
     view = _cluster_view(status)
     yield from _leader_problems(view)
     found = [*_member_problems(view, now_ms), *_link_problems(view, has_leader=bool(status.leader))]

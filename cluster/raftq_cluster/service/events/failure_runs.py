@@ -15,7 +15,7 @@ MIN_RECOVERED: Final = 50
 
 @dataclass(slots=True)
 class FailureRun:
-    """Counts a queue's attempts since its current failures began.
+    """Counts the outcomes of a queue's attempts during one period of frequent failures, which began at ``since``.
 
     Times are log times in ms, rounded down to a second.
     """
@@ -28,7 +28,7 @@ class FailureRun:
     done_in_a_row: int = 0
 
     def is_over(self, now_ms: int) -> bool:
-        """Return whether the next failure would begin a new run."""
+        """Return whether this period of failures has ended, so that the next failure begins a new period."""
         failed = self.retried + self.dead_lettered
         return (
             not failed

@@ -20,7 +20,8 @@ from raftq_cluster.service.lru import Lru
 from raftq_cluster.service.quotas.slow_requests import FairScheduler, ThreadScheduler
 from raftq_cluster.service.refusals import refusal_of
 
-NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
+# The tenant name that all clients share if the node does not use access tokens.
+NO_TOKEN: Final = ""
 RESERVE_DIVISOR: Final = 64  # 1/64 of each limit is reserved for operators
 # The fraction of the available capacity that one tenant may take, as (numerator, denominator). ``MOST`` is for
 # resources that normal clients use heavily, and ``HALF`` for resources that they use little.
@@ -208,7 +209,7 @@ class Quotas:
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
-        """Like ``read_scheduler``, for modifications with many parts and long batches of the text protocol."""
+        """Lets one large modification, or one long batch of text protocol commands, start per event loop iteration."""
         self.thread_scheduler = ThreadScheduler()
         """Runs slow work in threads, such as decoding large messages and long workflow journals."""
 

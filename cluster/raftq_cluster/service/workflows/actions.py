@@ -61,7 +61,7 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 MAX_TRIES: Final = 20  # how often a fork is tried if the original workflow keeps changing
 _ID_BYTES: Final = 10
 
-# The most unfinished children whose tasks are read for a timeline.
+# A workflow's timeline shows the current state of at most this many unfinished children.
 _MAX_OPEN_CHILDREN: Final = 1_000
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
 # The most bytes and entries that are read from one journal. They are 1.5 times the limits that workers enforce, because
@@ -142,7 +142,7 @@ class Store:
         return task if is_selected else None
 
     async def by_id(self, id_: str) -> wire.Task | None:
-        # Use the verb ``task`` instead of ``tasks``, because it needs only the task's own shard to be available.
+        # Send a ``task`` request and not a ``tasks`` request, because ``task`` works even if other shards are down.
         task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
         return task
 
@@ -206,7 +206,8 @@ class Store:
         while texts.size_bytes <= max_bytes and len(texts.entries) <= MAX_READ_ENTRIES:
             logs = await read(LogsRequest(id=task.id, journal=position))
             if logs is None or (texts.entries and logs.journal.position != position):
-                break  # the workflow was deleted, or has restarted
+                # The workflow was deleted or has restarted, so the rest of this journal is gone.
+                break
             texts.entries += [record.value for record in logs.journal.records]
             texts.size_bytes += size_of(logs.journal)
             position = logs.journal.position + len(logs.journal.records)
@@ -469,7 +470,7 @@ async def _complete(store: Store, id_: str) -> None:
 async def read(
     call: Call, client: ServiceApi, document: api.WorkflowsRequest
 ) -> tuple[int, api.WorkflowsReply]:
-    """Return one workflow with its timeline, or a page of a list."""
+    """Return one workflow with its timeline if the request has an id or a key. Otherwise return a page of workflows."""
     if document.id or document.key:
         store = Store(call, client)
         reply = await _one(store, document)

@@ -227,7 +227,8 @@ class DigestCheck:
         if comparison.is_decided or self._me not in digests or len(set(digests.values())) == 1:
             return
         if comparison.machine is not self._applier.machine:
-            return  # an installed snapshot has replaced the state that was digested
+            # A snapshot from the leader has replaced this node's state, so its digest no longer matters.
+            return
         consensus = self._engine.consensus
         voters = consensus.voters
         leader = consensus.leader

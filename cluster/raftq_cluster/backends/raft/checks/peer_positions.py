@@ -1,9 +1,9 @@
 """Detect a member that returns with an older copy of its data directory.
 
-Such a copy has the right name and id, but lacks log entries and votes that other members have counted. The node cannot
-know that, but the others can. Once a second, each node reports its term and the last index that is on its disk and is
-known to match that term's leader. No entry up to there is truncated in that term. At the next handshake the node says
-where its log ends now:
+Such a copy has the right name and id, but lacks log entries and votes that other members rely on. Only the other
+members can notice that. Once a second, each node reports its term, and the last index on its disk that is known to
+match the leader's log. Within that term, its log can never become shorter than this index. When the node reconnects,
+its peers compare its term and log with that report:
 
     its term is lower                      it has lost a term, and perhaps a vote: refuse it
     same term, and the log is shorter      it has lost entries that it has reported: refuse it

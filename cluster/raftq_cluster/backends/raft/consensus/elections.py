@@ -56,9 +56,10 @@ MAX_VOTE_WAIT_S: Final = 15.0
 
 
 class Elections:
-    """The elections of node ``me``. ``send`` takes ``(peer, message)``.
+    """Runs the elections of the node with the id ``me``. ``send(peer, message)`` sends a message to another node.
 
-    ``may_lead`` returns false if this node's clock is off. The node then campaigns only in a forced election.
+    ``may_lead`` returns False if this node's clock is wrong. The node then campaigns only if the leader transfers the
+    leadership to it.
     """
 
     def __init__(
@@ -106,7 +107,10 @@ class Elections:
     # --- candidate ------------------------------------------------------------------------------
 
     def may_elect(self, core: RaftCore) -> bool:
-        """Return whether the core is to start an election now. If not, restart its timer and maybe seek pre-votes."""
+        """Return whether the Raft core should start an election now.
+
+        If not, restart the election timer. If only the pre-votes are missing, also request them.
+        """
         if self._me not in self._voters:
             core.set_election_timer()
             return False
@@ -162,7 +166,9 @@ class Elections:
     ) -> None:
         """Count a pre-vote. ``is_leader_alive`` is whether this node believes that a leader is alive."""
         if reply.term > core.term:
-            if not is_leader_alive:  # a late reply must not turn this node away from a live leader
+            # Adopt the higher term only if no leader is alive. Otherwise a late reply would make this node reject a
+            # working leader.
+            if not is_leader_alive:
                 core.step_down(reply.term)
             return
         if not reply.is_granted or core.role == LEADER or is_leader_alive:

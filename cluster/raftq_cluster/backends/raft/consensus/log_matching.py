@@ -1,7 +1,8 @@
 """Find out which entries of an AppendEntries message are new to this log. Pure: reads the log, changes nothing.
 
-A follower may truncate its log only where an entry is in conflict. If it truncated after the previous entry of every
-message, as PySyncObj does, a heartbeat or a late duplicate would remove acknowledged entries.
+A follower may truncate its log only at an entry that conflicts with the leader's. PySyncObj instead truncates
+everything after each message's ``prev_index``. With that rule, a heartbeat or a late duplicate would remove
+acknowledged entries.
 
 Source: Raft, figure 2 (AppendEntries, receiver 2 to 5), and 5.3 for the index in a rejection.
 """

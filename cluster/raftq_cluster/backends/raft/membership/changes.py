@@ -39,7 +39,7 @@ CHANGE_S: Final = 7.0
 # The leader's time limit for a change that another node has forwarded. It is shorter than ``CHANGE_S``, so that the
 # reply arrives before that node gives up.
 _FORWARDED_CHANGE_S: Final = CHANGE_S / 2
-# How long this node waits to apply a new log format that the leader has confirmed.
+# After the leader has confirmed an upgrade of the log format, this node waits this long to apply the upgrade itself.
 _APPLY_FORMAT_S: Final = CHANGE_S / 2
 _POLL_S: Final = 0.05
 _RPC_NAME: Final = "change members"
@@ -164,7 +164,8 @@ class MembershipChanges:
 
         If ``member.is_joining`` is set, the leader promotes the node once it has caught up.
         """
-        # A ban from any shard applies, because shards share a CA and the node's certificate is valid here too.
+        # Refuse a node that any shard has banned. All shards share one certificate authority, so the banned node's
+        # certificate would be accepted in this shard too.
         if self._engine.is_banned(member.id):
             raise RpcError("change_refused", f"node {member.id} is banned from all shards")
         request = ChangeRequest(
@@ -313,7 +314,10 @@ class MembershipChanges:
         )
 
     async def _wait_for_commit(self, index: int, deadline_s: float) -> None:
-        """Wait until the entry of a change is committed here. Another leader's entry at ``index`` does not count."""
+        """Wait until this node has committed the entry that it appended at ``index``.
+
+        Raise ``RpcError`` at the deadline, or if the term changes first, because a new leader may overwrite the entry.
+        """
         engine = self._engine
         term = engine.core.term
         while engine.core.commit_index < index or not engine.consensus.keeps_own_entry(index, term):

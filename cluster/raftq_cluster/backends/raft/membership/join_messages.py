@@ -30,24 +30,27 @@ class IdentifyRequest(_Message, frozen=True, tag="who"):
 
 
 class JoinRequest(_Message, frozen=True, tag="enter"):
-    """Make me a member. Any member can be asked, and the request can be repeated."""
+    """A new node's request to become a member. It can be sent to any member, and can safely be repeated."""
 
     peer: str  # HOST:PORT at which the members can reach the sender
 
 
 class AdmitNotice(_Message, frozen=True, tag="admit"):
-    """You have been made a member. Sent to a waiting node by the member that got the operator's command to add it."""
+    """Tells a waiting node that it is now a member. The sender is the member that an operator asked to add the node."""
 
     cluster_id: str
     members: bytes  # the member list, encoded
-    index: int  # the log index of that list
+    index: int  # the log index of ``members``
 
 
 Request: TypeAlias = IdentifyRequest | JoinRequest | AdmitNotice
 
 
 class UnformedNode(_Message, frozen=True, tag="new"):
-    """I have no cluster yet. ``initial`` is my ``--initial-cluster``; it is empty if I was started with ``--join``."""
+    """The reply to ``IdentifyRequest`` from a node that has no cluster yet.
+
+    ``initial`` is the node's ``--initial-cluster``. It is empty if the node was started with ``--join``.
+    """
 
     node_id: str
     data_dir_id: str
@@ -62,10 +65,10 @@ class FormedNode(_Message, frozen=True, tag="formed"):
     node_id: str
     data_dir_id: str
     members: bytes  # the current member list, encoded
-    index: int  # the log index of that list
-    is_committed: bool  # whether the responding node knows that list to be committed
+    index: int  # the log index of ``members``
+    is_committed: bool  # whether the responding node knows that ``members`` is committed
     first_members: bytes  # the member list with which the responding node started, encoded
-    first_index: int  # the log index of that list
+    first_index: int  # the log index of ``first_members``
 
 
 class JoinAccepted(_Message, frozen=True, tag="entered"):
@@ -77,25 +80,25 @@ class JoinAccepted(_Message, frozen=True, tag="entered"):
 
 
 class RedirectToLeader(_Message, frozen=True, tag="elsewhere"):
-    """Ask the leader, at this address."""
+    """Tells a joining node to send its request to the leader, whose address is ``leader``."""
 
     leader: str
 
 
 class RetryLater(_Message, frozen=True, tag="later"):
-    """You cannot join at the moment. Ask again."""
+    """Tells a node that it cannot join at the moment, and should ask again."""
 
     why: str
 
 
 class JoinRefused(_Message, frozen=True, tag="no"):
-    """You cannot join."""
+    """The reply that refuses a ``JoinRequest`` or an ``AdmitNotice``."""
 
     why: str
 
 
 class AdmitAccepted(_Message, frozen=True, tag="welcome"):
-    """I accept the membership."""
+    """The reply to ``AdmitNotice`` with which a node accepts its membership."""
 
 
 Response: TypeAlias = (

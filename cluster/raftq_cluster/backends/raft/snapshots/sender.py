@@ -26,7 +26,8 @@ CHUNK_BYTES: Final = 256 << 10
 # The most unacknowledged snapshot bytes for one peer. The limit is small because heartbeats queue behind these bytes: a
 # full window delays them by 80 ms at 100 Mbit/s.
 WINDOW_BYTES: Final = 4 * CHUNK_BYTES
-RESEND_S: Final = 0.3  # the follower is probed after this long without progress
+# After a transfer has been idle this long, one byte is resent, so that the follower reports how much it has received.
+RESEND_S: Final = 0.3
 # A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
 # holds back log compaction, and it switches to the newest snapshot, which may be smaller.
 STALLED_S: Final = 10.0
@@ -60,9 +61,10 @@ class _Stream:
 class SnapshotSender:
     """Sends snapshots to followers. ``send`` takes ``(peer, message)`` and returns false if it cannot be sent.
 
-    ``base_index`` returns the index before the first entry of the log; an older snapshot is of no use, because the
-    entries after it are gone. ``on_delivered`` is called with ``(peer, index)`` when a follower needs nothing up to
-    that index. ``sources`` provides the values on disk.
+    - ``base_index`` returns the index before the log's first entry. A snapshot older than that index is useless,
+      because the entries that follow the snapshot are gone.
+    - ``on_delivered(peer, index)`` is called when a follower has all data up to that index.
+    - ``sources`` provides the task values that are stored on disk.
     """
 
     def __init__(
@@ -101,7 +103,8 @@ class SnapshotSender:
             return
         try:
             self._begin_or_continue(peer, term)
-        except StorageFullError as error:  # the process has no file descriptor left
+        except StorageFullError as error:
+            # No file descriptor is left to open the snapshot, so try again later.
             self._not_before_s = self._monotonic() + RESEND_S
             self.failure.note(error)
         else:
@@ -166,11 +169,13 @@ class SnapshotSender:
             self._finish(peer, stream)
             return
         if ack.offset == stream.acked_offset:
-            return  # no progress; the next probe recovers from a lost chunk
+            # The peer has made no progress. If a chunk was lost, ``begin_or_continue`` detects that later.
+            return
         has_started_over = ack.offset < stream.acked_offset  # the peer has deleted its partial file
         # The peer may have run out of disk space, so try a newer snapshot, which may be smaller.
         if has_started_over:
-            with suppress(StorageFullError):  # the process has no file descriptor left
+            # If no file descriptor is left to open the newer snapshot, continue with the current snapshot.
+            with suppress(StorageFullError):
                 if (newest := self._switch_to_newest(peer, stream, term)) is not stream:
                     self._fill_window(peer, newest, term)
                     return
@@ -204,7 +209,10 @@ class SnapshotSender:
             stream.sent_offset += sent_bytes
 
     def _send_bytes(self, peer: str, stream: _Stream, term: int, offset: int, size: int) -> int:
-        """Send up to ``size`` bytes, and return how many. That is 0 if they are not read yet or cannot be sent."""
+        """Send up to ``size`` bytes from ``offset``, and return the number of bytes sent.
+
+        Return 0 if the data is still being loaded from disk, or if the message cannot be sent.
+        """
         reader = stream.reader
         info = stream.reader.info
         stream.last_activity_s = self._monotonic()

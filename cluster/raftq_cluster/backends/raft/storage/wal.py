@@ -94,14 +94,16 @@ class WriteAheadLog:
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the WAL changes them."""
         self._writer = writer
-        self._take_write_number = take_write_number  # returns the next write number
+        # Returns the next *write number*: a sequence number that orders all writes of the store.
+        self._take_write_number = take_write_number
         self.last_number = 0
         """The store-wide sequence number of the last change to the log; 0 if unchanged since it was opened."""
         # The numbers of the segments that are no longer needed and await deletion, ascending.
         self._obsolete_segments: list[int] = []
-        self._unsynced_numbers: list[int] = []  # write numbers of the entries after durable_index
+        # The write number of each entry after ``durable_index``. ``end_sync`` uses them to find the synced entries.
+        self._unsynced_numbers: list[int] = []
         self.durable_index = self.memory.last_index
-        """The index up to which all entries are on disk, in the log or in a snapshot."""
+        """All entries up to this index are on disk, either in a log segment or as part of a snapshot."""
 
     @classmethod
     def open(
@@ -281,7 +283,9 @@ class WriteAheadLog:
         self._resident_bytes = sum([paged.size for paged in self._resident])
 
     def read_paged(self, run: list[Paged]) -> list[bytes]:
-        """Return the data of the entries of ``MemoryLog.paged_run``. Blocks, and may run in any thread.
+        """Read consecutive entries that were evicted from memory, and return their data.
+
+        ``run`` comes from ``MemoryLog.paged_run``. This method blocks, and may run in any thread.
 
         Raises:
             CorruptError: a record is damaged.
@@ -297,8 +301,8 @@ class WriteAheadLog:
         seed = self._directory.seed(segment)
         bodies = []
         for paged in run:
-            # The CRC's seed depends on the record's offset in the file, but ``parse_record`` XORs in its offset in
-            # ``data``. So cancel that offset, and XOR in the file offset instead.
+            # A record's CRC is seeded with ``seed`` XOR the record's offset in the file. But ``parse_record`` uses the
+            # offset within ``data``. XORing with both offsets here cancels the wrong offset and supplies the right one.
             offset = paged.offset - start
             record = parse_record(data, offset, seed ^ paged.offset ^ offset)
             if not isinstance(record, Record):
@@ -375,7 +379,8 @@ class WriteAheadLog:
 def _repair(directory: LogDirectory, recovered: RecoveredLog, segment_bytes: int) -> ActiveSegment:
     """Repair the files after recovery: sync the log, truncate its torn tail, and delete obsolete segments.
 
-    The order matters: the MARK that makes a segment obsolete must be on disk before that segment is deleted.
+    The sync must come before the deletions. A MARK record in the log names the oldest segment that is still needed, and
+    that record must be on disk before older segments are deleted.
     """
     files = directory.files
     active: ActiveSegment | None = None
