@@ -41,7 +41,7 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
         "unique lock": "FUNCTION.options(key=…).enqueue(…)",
     }
 )
-"""The equivalents for options of ``@app.job``."""
+"""Maps other libraries' job options to the equivalent of each in raftq, for errors of ``@app.job``."""
 CALL_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "countdown defer_by run_in": "delay=",
@@ -57,7 +57,7 @@ CALL_OPTION_EQUIVALENTS: Final = _split_keys(
         "timeout time_limit job_timeout": "@app.job(timeout=…)",
     }
 )
-"""The equivalents for arguments of ``JobFunction.options``."""
+"""Maps other libraries' enqueue options to the equivalent of each in raftq, for errors of ``JobFunction.options``."""
 CALL_OPTION_NAMES: Final = (
     "key",
     "replace",
@@ -89,7 +89,7 @@ FUNCTION_EQUIVALENTS: Final = _split_keys(
         "signal_with_start update_with_start": "options(key=…).with_start(…) of a workflow, then send or update",
     }
 )
-"""The equivalents for attributes of a ``JobFunction``."""
+"""Maps attribute names from other libraries to what to use instead on a ``JobFunction``."""
 HANDLE_EQUIVALENTS: Final = _split_keys(
     {
         "get get_result wait wait_result join return_value latest_result": "result(timeout=…)",
@@ -104,7 +104,7 @@ HANDLE_EQUIVALENTS: Final = _split_keys(
         "describe fetch_history": "status(), or read() on the handle of a workflow",
     }
 )
-"""The equivalents for attributes of a ``Job``."""
+"""Maps attribute names from other libraries to what to use instead on a ``Job``."""
 APP_EQUIVALENTS: Final = _split_keys(
     {
         "task actor shared_task": "job",
@@ -115,7 +115,7 @@ APP_EQUIVALENTS: Final = _split_keys(
         "conf config_from_object": "the options of @app.job; RAFTQ_URL names the nodes",
     }
 )
-"""The equivalents for attributes of an ``App``."""
+"""Maps attribute names from other libraries to what to use instead on an ``App``."""
 CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
     {
         "request": "the job itself: id, attempt",
@@ -129,11 +129,11 @@ CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
         "sleep create_timer wait_for_timer": "@app.workflow, and flow.sleep(…)",
     }
 )
-"""The equivalents for attributes of ``current_job()``."""
+"""Maps attribute names from other libraries to what to use instead on ``current_job()``."""
 
 
 class MigrationHints:
-    """An object that explains raftq's name if you use an attribute with another library's name.
+    """A mixin that names raftq's equivalent in the error when code uses an attribute name from another library.
 
     Type checkers do not know these attributes and report them as errors.
     """

@@ -1,8 +1,10 @@
-"""The tasks that a workflow inserts, and the events for their outcomes, which the cluster delivers to its inbox.
+"""Build the inserts of a workflow's child tasks, and convert the children's outcomes to journal events.
 
-A failed child has ended, and never runs again. A requeue of its parent *resumes* a child workflow by inserting a new
-task with a copy of its journal, whose last entry says what to repeat. So the steps of the child keep their idempotency
-keys.
+The cluster delivers each child's outcome to the parent's inbox.
+
+A failed child task never runs again. If the parent is requeued, it *resumes* a failed child workflow as a new task. The
+new task gets a copy of the child's journal, so that the child's steps keep their idempotency keys. The last entry of
+the copy says what to repeat.
 """
 
 from contextlib import suppress
@@ -97,7 +99,7 @@ async def cancel(client: AsyncClient, command: Command) -> None:
     child = call.function.job(id=command.row.child)
     if command.undo is None:
         await through_outages(client, partial(ref_of(child).cancel, client))
-    elif not command.resumes:  # a resumed child counts as started
+    elif not command.resumes:  # a resumed child has already started, so it is not cancelled
         # If the change is refused, for example because a worker has just claimed the child, let it run.
         with suppress(DependencyError, PermissionDenied):
             await through_outages(client, partial(_cancel_unclaimed, client, child.id))

@@ -1,10 +1,11 @@
-"""Keep the machines of waiting workflows, so that the next claim on this worker replays only newer entries.
+"""Cache the in-memory state (``WorkflowMachine``) of workflows while they wait.
 
-Otherwise n children or sleeps in a row would cost n²/2 replayed calls, each of which decodes its result.
+When this worker claims such a workflow again, it replays only the new journal entries. Without the cache, every claim
+would replay the whole journal, so a workflow that waits n times would replay about n²/2 calls.
 
-The journal remains the source of truth. A machine is cached with the last entry that it has written, and is reused only
-if the journal still has that entry at that position. So a refused commit, a restore or a restart merely causes a full
-replay.
+The journal remains the source of truth. The cache records the last journal entry that each machine has written, and
+reuses the machine only if the journal still has that entry at that position. So a refused commit, a restore or a
+restart merely causes a full replay.
 """
 
 import asyncio
@@ -25,7 +26,8 @@ ASYNC_BODY_BYTES: Final = 32 * 1024
 # The assumed memory use of a ``def`` body. Each such body has a thread, so this value is chosen to let at most 128 of
 # them fit into ``MAX_BYTES``.
 SYNC_BODY_BYTES: Final = 512 * 1024
-# Memory cannot be measured cheaply. So assume that a body keeps every value, at this multiple of its JSON size.
+# Measuring a workflow's memory would be too slow. So the cache assumes that the workflow keeps all its arguments and
+# results in memory, and that each takes this many times the size of its JSON.
 _DECODED_FACTOR: Final = 16
 # The assumed memory use of the Python objects that a cached workflow keeps for each journal event.
 _EVENT_BYTES: Final = 1024
@@ -89,7 +91,7 @@ class ReplayCache:
         return True
 
     def take(self, key: _Key) -> Cached | None:
-        """Remove and return the machine of a task. The caller closes it."""
+        """Remove and return a workflow's cached state, or None if it is not cached. The caller must close the state."""
         if key not in self._cached:
             return None
         cached, expiry = self._cached.pop(key)
@@ -98,7 +100,7 @@ class ReplayCache:
         return cached
 
     def clear(self) -> None:
-        """Close all machines."""
+        """Evict and close all cached workflows."""
         for key in list(self._cached):
             self._evict(key)
 

@@ -1,4 +1,4 @@
-"""What a worker stores on a workflow's task for those who watch it: its status, a failing step, and its progress. Pure.
+"""Compute what a worker reports on a workflow's task: the status, any failing step, and the progress. No I/O.
 
 All three are derived from the replayed workflow, and never affect a replay. The node turns the status into a sentence.
 A failing step becomes the task's error, so that tools that report, count or requeue retrying jobs also cover workflows.

@@ -21,9 +21,11 @@ from typing import Annotated, Final, NamedTuple
 from raftq_cluster.core.field_types import Number
 from raftq_cluster.core.request_header import HeaderTuple
 
-# ``operations`` defines the other operation kinds and arrival modes. It leaves the number 4 free in both sets.
+# ``SETTLE`` is an operation kind, and ``HOLD_UNTIL`` is an arrival mode. The module ``operations`` defines all other
+# kinds and modes, and must not use the number 4 for any of them.
 SETTLE: Final = 4  # the ``kind`` of ``Settle``
-# An arrival mode. In a change, the caller holds the task until the time ``ms``; a past time releases the task now.
+# A value for ``Change.arrival``: the caller holds the task until the time ``Change.ms``. If that time has passed, the
+# task is released at once.
 HOLD_UNTIL: Final = 4
 
 # A request fingerprint that means: store only the idempotency key, not the outcome. A real fingerprint is a hash, which

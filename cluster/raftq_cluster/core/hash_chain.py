@@ -62,7 +62,8 @@ def extend_hash(
         ),
         pack(f"<{len(touched)}Q", *touched),
     ]
-    # For each segment: the number of its outcomes, and one byte for each outcome with the number of its class.
+    # For each list in ``outcomes``, hash its length and each outcome's class (as one byte). So the hashes differ if one
+    # node has refused an operation that succeeded on another.
     parts += [
         b"%d:%b" % (len(segment), bytes(map(_class_number, map(type, segment))))
         for segment in outcomes

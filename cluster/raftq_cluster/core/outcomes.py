@@ -43,8 +43,10 @@ EXISTS: Final = "exists"
 MISSING: Final = "missing"
 VERSION: Final = "version"
 CLAIMED: Final = "claimed"
-POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
-CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
+# An append's position is not the end of the task's log, or a trim's position is beyond that end.
+POSITION: Final = "position"
+# An append was refused, because the task was cancelled before it had a journal.
+CANCELLED: Final = "cancelled"
 # The task's inbox has changed since the caller read it, so its end is not at ``ChangeOptions.seen``.
 UNREAD_MESSAGES: Final = "unread_messages"
 
@@ -98,7 +100,7 @@ class TaskRow(NamedTuple):
 
     @property
     def value_bytes(self) -> int:
-        """The size of the value with the job's header and result."""
+        """The total size of the task's value, job header and result."""
         return len(self.value) + side_bytes(self.optional)
 
     def without_large_values(self, max_bytes: int) -> "TaskRow":
@@ -137,7 +139,7 @@ class DocRow(NamedTuple):
 
 
 class SetRow(NamedTuple):
-    """The lock of a set of docs, and how many docs are in it."""
+    """The lock of a doc set (the docs of a namespace with the same key), and the number of docs in the set."""
 
     namespace: str
     key: str
@@ -148,7 +150,10 @@ class SetRow(NamedTuple):
 
 
 class ChunkRow(NamedTuple):
-    """Encoded records of a log, from the position ``start`` on. ``value`` may be on disk, as in :class:`TaskRow`."""
+    """A chunk of a task's journal, inbox or stream: its encoded records, beginning at the position ``start``.
+
+    ``value`` may be a reference to the disk, as in :class:`TaskRow`.
+    """
 
     id: str
     start: int
@@ -173,7 +178,9 @@ class LogPage(NamedTuple):
 
 
 class LogsRead(NamedTuple):
-    """The logs of a task in ``queue``, as of one moment. ``status`` is JSON, or b"" if the task has none.
+    """A consistent read of one task's journal, inbox and stream.
+
+    ``queue`` is the task's queue. ``status`` is JSON, or b"" if the task has no status.
 
     ``ended_as`` is the state of a task that has ended or is dead-lettered, and otherwise "".
     """
@@ -253,7 +260,10 @@ class LostTask(NamedTuple):
 
 
 class Renewed(NamedTuple):
-    """The renewed tasks, and those that the caller no longer holds. A retry gets rows without values."""
+    """The tasks whose leases were renewed, and the tasks that the caller no longer holds.
+
+    If the request is a retry, the rows do not include the tasks' values.
+    """
 
     renewed: tuple[TaskRow, ...]
     lost: tuple[LostTask, ...]
@@ -299,10 +309,10 @@ class FailedPart(NamedTuple):
 
 
 class FailedDoc(NamedTuple):
-    """Why a doc part of a modification failed its check.
+    """Why a part of a modification that concerns a doc or a doc set failed its check.
 
-    ``id`` is "" if the part names a set. ``key`` is "" if the doc is missing, so that its set is not known. The other
-    fields are as in :class:`FailedPart`, but describe the set.
+    ``id`` is "" if the part refers to a whole set. ``key`` is "" if the doc does not exist, because its set is then
+    unknown. The other fields are as in :class:`FailedPart`, but describe the doc set instead of a task.
     """
 
     part: str
@@ -404,7 +414,8 @@ class QueueStats(NamedTuple):
     snooze_reason: str | None = None
     batch_size: int | None = None
     batch_due_at: int | None = None  # set while the ready tasks wait for their batch to fill
-    plans: int | None = None  # the number of groups with limits of their own; None instead of 0
+    # The number of groups that have custom limits, or None if there is no such group.
+    plans: int | None = None
     # How many ready tasks could be claimed now, given the queue's pauses and limits; see ``handlers/demand``.
     claimable: int = 0
     claimable_since: int | None = None
@@ -417,7 +428,10 @@ class QueueStats(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """An operator's pause or a worker's snooze; see ``tables/pauses``."""
+    """A stop of all claims from a queue or group. An operator's stop is a pause, and a worker's is a snooze.
+
+    See ``tables/pauses``.
+    """
 
     queue: str
     group: str | None  # None for the whole queue
@@ -456,10 +470,14 @@ class GroupStats(NamedTuple):
 
 
 class QueueTotals(NamedTuple):
-    """Task counts, summed over many queues. Each task is counted once, but ``suspended`` is a part of ``delayed``.
+    """Task counts, summed over many queues.
 
-    ``ready`` and ``oldest_ready_at`` cover the queues that are not paused; ``paused`` counts the ready tasks of paused
-    queues. ``failed`` counts the tasks in dead-letter queues, and ``finished`` the tasks that keep the results of jobs.
+    - ``ready`` and ``oldest_ready_at`` cover only the queues that are not paused.
+    - ``paused`` counts the ready tasks of paused queues.
+    - ``failed`` counts the tasks in dead-letter queues.
+    - ``finished`` counts the tasks that keep the results of jobs.
+
+    The counts do not overlap, except that ``delayed`` includes ``suspended``.
     """
 
     queues: int = 0
@@ -479,9 +497,10 @@ class QueueTotals(NamedTuple):
 class Failure(NamedTuple):
     """A count of the tasks that failed in the same queue (``origin``) with the same error, and are now in ``queue``.
 
-    ``first`` and ``last`` are the earliest and the latest ``modified`` of these tasks, which is the time of the failure
-    unless a task was claimed or changed since. ``examples`` are task ids, the newest first. Only ``OneFailure`` returns
-    a ``sample``: ids from among all the tasks.
+    - ``first`` and ``last`` are the earliest and the latest ``modified`` time of these tasks. That is the time of the
+      failure, unless the task was claimed or changed afterwards.
+    - ``examples`` has the ids of the newest tasks, the newest first.
+    - ``sample`` has the ids of tasks of all ages. Only the query ``OneFailure`` fills it in.
     """
 
     queue: str
@@ -506,7 +525,7 @@ class SpaceUse(NamedTuple):
 
 
 class NamespaceStats(NamedTuple):
-    """The number of docs in a namespace, of sets with docs, and of docs in sets that are held."""
+    """The counts of a namespace: its ``docs``, the docs that are ``claimed``, and its non-empty doc ``sets``."""
 
     name: str
     docs: int

@@ -133,7 +133,10 @@ class Workflows(NamedTuple):
 
 
 class Groups(NamedTuple):
-    """The ``limit`` groups of a queue with the most ready tasks, or only ``group``. Result: ``list[GroupStats]``."""
+    """Statistics of a queue's groups. Result: ``list[GroupStats]``.
+
+    If ``group`` is set, only that group is returned. Otherwise the ``limit`` groups with the most ready tasks are.
+    """
 
     queue: str
     limit: int = 1

@@ -71,5 +71,8 @@ def loaded(value: Value) -> bytes:
 
 
 def start_of(value: bytes) -> bytes:
-    """Return the beginning of a large value, which stays in memory with its reference; b"" for a smaller one."""
+    """Return the first bytes of a large value, which stay in memory as a preview when the value moves to disk.
+
+    Return b"" if the value is shorter than ``_MIN_BYTES_FOR_START``.
+    """
     return value[:START_BYTES] if len(value) >= _MIN_BYTES_FOR_START else b""

@@ -10,7 +10,8 @@ make no claims, so only the tasks that they hold show that they are alive.
 Nodes exchange their lists of workers. Each node also relays the ended workers of the other nodes, because a node
 loses its own list when it restarts.
 
-A full table or list drops the least recently active workers. If a running worker is missing, the node has a warning.
+If there are too many workers to track or list, the least recently active are dropped. The node reports a warning if it
+has dropped a worker that is still running.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -119,7 +120,7 @@ class Workers:
         return min(now_ms, since_here_ms, self._since_elsewhere.get(name, now_ms))
 
     def note_cancelled(self, name: str, wait: Wait, tenant: str) -> None:
-        """Close a wait that its worker has cancelled. If the worker has no other open wait, it has ended."""
+        """Record that a worker has cancelled a waiting claim. If no other claim waits, mark the worker as ended."""
         worker = self._known.entries.get((tenant, name))
         if worker is None or wait not in worker.waits:
             return
@@ -158,7 +159,7 @@ class Workers:
             cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
             recent = [wait for wait in worker.waits if (wait.closed_ms or now_ms) >= cutoff_ms]
             if recent:
-                # A worker with an open wait counts as seen now.
+                # A claim that is still waiting shows that its worker is alive now, so use the current time for it.
                 asked_ms = max(wait.closed_ms or now_ms for wait in recent)
                 queues = tuple(dict.fromkeys(chain.from_iterable(wait.queues for wait in recent)))
                 yield WorkerStatus(

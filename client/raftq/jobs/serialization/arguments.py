@@ -1,8 +1,8 @@
 """Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
 
-Any program can write and read such an object: ``{"to": "ada@example.org"}``. What JSON cannot express, such as the name
-of a time zone, is in the job's header. For a decorated function, the header also says which arguments were positional.
-Other functions cannot tell the difference, so their jobs are spared the cost of a header.
+The arguments are plain JSON, such as ``{"to": "ada@example.org"}``, so any program can write and read them. The job's
+header stores what that JSON cannot express, such as the name of a time zone. If another decorator wraps the function,
+the header also records which arguments were passed by position, because the wrapper could depend on that.
 
 Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
 once more at the first use.
@@ -47,11 +47,13 @@ _DECORATOR_ADVICE: Final = (
 class Result:
     """Encodes and decodes the results of one function, by its return type hint. Workflow steps use this class."""
 
-    is_external = False  # whether another program makes the results
+    # True if the function is implemented by an external program, whose results raftq has not encoded.
+    is_external = False
 
     # Set by _read_hints.
     _result_type: Any
-    _unresolved: set[str]  # the parameters, and "return", whose hints name an unknown type
+    # The names of the parameters whose type hints cannot be resolved. "return" stands for the return type hint.
+    _unresolved: set[str]
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -79,7 +81,7 @@ class Result:
         return self._result_type
 
     def check_result(self) -> None:
-        """Raise TypeError if no result can be decoded by the function's return type hint."""
+        """Raise TypeError if the function's return type hint is a type that raftq cannot decode."""
         check_result_hint(hint_of(self._result_type), _RESULT)
 
     def encode_result(self, result: object) -> Packed:
@@ -95,7 +97,8 @@ class Result:
             # If the result is not JSON-serializable at all, raise that error instead of blaming the type hint.
             encode(result, "the result")
             raise TypeError(f"the result does not match its type hint: {error}") from error
-        except Exception as error:  # from a validator or a property
+        except Exception as error:
+            # Encoding runs the user's validators and properties, which can raise anything.
             raise TypeError(f"the result cannot be stored: {error!r}") from error
 
     def decode_result(self, result: object, meta: object = None, memo: Memo | None = None) -> Any:
@@ -110,9 +113,9 @@ class Result:
 
 
 class Arguments(Result):
-    """Encodes and decodes the arguments of one function, and inherits the same for its results.
+    """Encodes and decodes the arguments of one function. The base class handles its results.
 
-    Only arguments take hooks from the caller, because only they can contain other jobs.
+    An argument can refer to another job, so the methods for arguments take hooks that convert such references.
 
     Raises:
         TypeError: workers cannot read an argument by its type hint.

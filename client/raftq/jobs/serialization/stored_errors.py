@@ -75,7 +75,7 @@ class StoredResponse:
 
 
 def store_error(error: BaseException) -> StoredError:
-    """Return an exception's classes, and those of its arguments and fields that are small JSON values."""
+    """Convert an exception to its storable form. Its arguments and fields are kept only if they are small JSON."""
     text = format_error(error)
     if len(text) > MAX_ERROR_BYTES:
         text = f"{text[: MAX_ERROR_BYTES // 2]}\n[…]\n{text[-MAX_ERROR_BYTES // 2 :]}"
@@ -111,7 +111,7 @@ def _small_json(value: object) -> Any:
 
 
 def load_error(stored: StoredError) -> Exception:
-    """Rebuild an exception as the most specific of its classes that is loaded.
+    """Rebuild a stored exception. If this process has not imported its class, use the nearest imported base class.
 
     The classes and fields are untrusted input from a task. So this imports nothing, runs no constructor that is written
     in Python, and sets only fields that hold data.

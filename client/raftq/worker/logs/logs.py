@@ -103,7 +103,8 @@ class TaskLog:
     def committed(self, completion: Completion, took_s: float) -> None:
         """Log a successful commit that has retried, released or cancelled the task, or moved it after an error."""
         name = f"task {self.task.id} of {_origin(self.task)}"
-        if completion.kind == "lost":  # ``release_cancelled`` counts a cancelled task as lost
+        if completion.kind == "lost":
+            # The kind "lost" here means that the task was cancelled; see ``release_cancelled``.
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
             return
@@ -118,9 +119,12 @@ class TaskLog:
     def _log_release(self, name: str, change: Change, took_s: float, waits_for: str) -> None:
         due_ms = change.delay_ms or (change.at or 0) - self.task.modified - took_s * 1_000
         pause = _format_delay(max(0, round(due_ms)))
-        if change.reason_code == "step_failed":  # the step's attempt has already logged the error
+        if change.reason_code == "step_failed":
+            # Leave out the error, because it was already logged when the step failed.
             self(logging.INFO, "%s is waiting to retry a step", name, seconds=took_s)
-        elif change.err:  # the code does not match the task, or a workflow's children are refused
+        elif change.err:
+            # Warn, because a release has an error only if the task cannot proceed: either this worker's code does not
+            # match the task, or the node has refused to insert the workflow's children.
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:

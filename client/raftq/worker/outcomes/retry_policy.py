@@ -40,7 +40,7 @@ def _keep_header(_task: Task) -> None:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RetryPolicy:
-    """How often and how soon a task is retried, and where it goes then."""
+    """How often and how soon a failed task is retried, and which queue it moves to after its last attempt."""
 
     attempts: int  # how many times a task can fail; 0 means no limit
     max_expired_leases: int  # how many leases in a row can expire; 0 means no limit
@@ -68,7 +68,8 @@ class RetryPolicy:
         """Return what to commit after the handler has returned ``result``."""
         if result is None:
             return DONE
-        if isinstance(result, Completion):  # from raftq's own handlers
+        if isinstance(result, Completion):
+            # raftq's built-in handlers return a finished ``Completion``, which needs no conversion.
             return result
         if isinstance(result, Modification):
             try:
@@ -101,7 +102,10 @@ class RetryPolicy:
         return self.move(task, queue, err, attempt=next_attempt(task), error=error)
 
     def give_up_unchanged(self, task: Task, error: BaseException) -> Completion:
-        """Dead-letter a task without a new header or result, after a commit with them was refused."""
+        """Dead-letter a task, but leave its job header and result unchanged.
+
+        This is the fallback after the node has refused a commit that set a new header or result.
+        """
         plain = replace(self, failed_header=_keep_header, failed_result=None)
         return plain.give_up(task, error)
 
@@ -165,7 +169,10 @@ class RetryPolicy:
         attempt: int | None = None,
         error: BaseException | None = None,
     ) -> Completion:
-        """Move a task to ``queue`` with the error ``err``, ready at once. ``attempt=None`` counts no failure."""
+        """Return a completion that moves a task to ``queue`` with the error ``err``, and makes it ready at once.
+
+        ``attempt`` is the task's new count of failed attempts. None leaves the count unchanged.
+        """
         header = self.failed_header(task)
         change = task.change(queue=queue, delay=0, attempt=attempt, err=err, job_header=header)
         if self.failed_result is not None and error is not None:

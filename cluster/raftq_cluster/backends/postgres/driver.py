@@ -1,8 +1,9 @@
 """Run statements on a libpq connection from the event loop, each in one round trip.
 
-psycopg connects and converts values. Its cursors are not used, because they answer a timeout with a cancel request,
-which would end a commit's wait for a synchronous standby (decision 8). The calls below follow the chapters
-"Asynchronous Command Processing" and "Pipeline Mode" of libpq's manual.
+This module uses psycopg only to connect and to convert values. It avoids psycopg's cursors, because on a timeout they
+ask the server to cancel the statement. That would make a commit stop waiting for its synchronous standby (design
+decision 8). The calls below follow the chapters "Asynchronous Command Processing" and "Pipeline Mode" of libpq's
+manual.
 """
 
 import asyncio
@@ -132,7 +133,7 @@ class Connection:
         libpq.pipeline_sync()
 
     async def _round_trip(self, send: Callable[..., None], *arguments: Any) -> PGresult:
-        """Call ``send`` and return the last result once the server is ready again, which means after any commit."""
+        """Call ``send``, and return the last result. Wait until the server is idle, so that any commit has finished."""
         if self.is_closed:
             raise ConnectionError(_LOST)
         libpq = self._libpq

@@ -20,16 +20,21 @@ from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.config import StartError
 
 # The values of ``Row.kind``, which says what ``Row.entry`` contains.
-OPERATIONS: Final = 0  # a node's batch
-TASKS: Final = 1  # tasks from the inbox
-# An empty marker: a standby was promoted, or the tables were upgraded or restored.
+OPERATIONS: Final = 0  # a batch of operations that a node has submitted
+# Tasks that applications have enqueued with SQL, through the table ``inbox``.
+TASKS: Final = 1
+# An entry without data. It records that a standby was promoted, or that the tables were upgraded or restored.
 NEW_EPOCH: Final = 2
-FORMAT: Final = 4  # an empty marker: an operator has raised the log format
-VALUES: Final = 6  # the tasks and chunks whose values have moved to the table ``value``
-OUTAGE: Final = 7  # an empty marker: clients may have been unable to renew their leases
+# An entry without data. It records that an operator has switched to a newer log format.
+FORMAT: Final = 4
+# A list of the tasks and log chunks whose values have moved from memory to the table ``value``.
+VALUES: Final = 6
+# An entry without data. It gives all leases a grace period, because an outage may have kept clients from renewing.
+OUTAGE: Final = 7
 # Rows of these kinds are not entries, but notices for the caller.
 INBOX: Final = 3  # the inbox has new tasks
-NEW_SERVER: Final = 5  # the next ``append`` will log ``NEW_EPOCH``
+# Another database server has taken over, so the next ``append`` will write an entry of the kind ``NEW_EPOCH``.
+NEW_SERVER: Final = 5
 
 MAX_ROWS: Final = 500  # one call returns at most this many rows, and about MAX_BYTES bytes
 MAX_BYTES: Final = 4 * 2**20
@@ -53,7 +58,10 @@ class NotInLogError(Exception):
 
 
 class UnusableLogError(Exception):
-    """This version cannot read the log, or part of it is missing. The message is one sentence for the operator."""
+    """The log cannot be used: this version of raftq cannot read it, or part of it is missing.
+
+    The message is one sentence for the operator.
+    """
 
 
 class Position(NamedTuple):
@@ -80,9 +88,9 @@ class Row(NamedTuple):
 
 
 async def has_inbox_rows_after(primary: Primary, drain: Callable[[], Awaitable[None]]) -> bool:
-    """Call ``drain``, and return whether any SQL insert that was committed before is still not in the log.
+    """Call ``drain``, and return whether the inbox table still has a row that was committed before that call.
 
-    Uses a connection of its own.
+    Such a row is a task that was enqueued with SQL and is not in the log yet. This function opens its own connection.
     """
     sql = _OLDER_INBOX_ROW.format(schema=primary.database.schema)
     with closing(await primary.connect()) as connection:
@@ -97,7 +105,7 @@ def is_full_reply(rows: Sequence[Row]) -> bool:
 
 
 class _NewEntry(NamedTuple):
-    """The last arguments of the SQL function ``append``, with their names in SQL."""
+    """The trailing arguments of the SQL function ``append``. The fields are named after its parameters."""
 
     deadline_ms: int | None
     marker_id: UUID
@@ -169,7 +177,7 @@ class LogConnection:
             )
 
     async def peek(self, *arguments: Any) -> Any:
-        """Return the rows of the SQL function ``peek``. Raises as :meth:`open`."""
+        """Read from the inbox table with the SQL function ``peek``. Raises the same errors as :meth:`open`."""
         return await self._fetch(self._peek_sql, *arguments)
 
     async def read(self, after: Position, inbox_seen: str | None) -> list[Row]:

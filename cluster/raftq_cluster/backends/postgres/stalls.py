@@ -1,15 +1,18 @@
-"""Decide how long a round trip to the database may take before it counts as a stall, which extends the leases. Pure.
+"""Decide how long a round trip to the database may take before it counts as a stall. This module does no I/O.
 
-If every slow round trip counted as a stall, a database that is always slow would keep a dead worker's lease forever. So
-the limit grows with the duration of recent commits. That does not help if slow and fast commits alternate. So once
-stalls have extended one grace period several times, the limit rises to the request timeout until that period ends.
+A stall starts or extends a grace period in which no lease expires. If stalls never stopped, a dead worker would keep
+its lease forever. Two rules prevent that:
+
+- The threshold grows with the duration of recent commits. This handles a database that is always slow.
+- After several extensions of one grace period, the threshold rises to the request timeout until that period ends. This
+  handles a database whose commits alternate between slow and fast.
 """
 
 from typing import Final
 
 # A round trip that takes longer than this is a stall, because it may have kept clients from renewing their leases.
 STALL_S: Final = 1.0
-# Requests time out after this long, so such a round trip always counts as a stall.
+# The higher threshold, which applies after repeated stalls. It equals the request timeout.
 LONG_STALL_S: Final = 5.0
 # After stalls have extended the leases' grace period this often, the threshold rises to ``LONG_STALL_S``.
 MAX_EXTENSIONS: Final = 3
@@ -27,7 +30,7 @@ class StallLimit:
         self._extensions = 0  # how often the current grace period has been extended
 
     def note_entry(self, now_ms: int, grace_until_ms: int) -> None:
-        """Record the log time and the end of the grace period after an entry."""
+        """Count the extensions of the leases' grace period. Call this after applying a log entry."""
         if grace_until_ms <= now_ms:
             self._extensions = 0
         elif grace_until_ms > self._until_ms:
@@ -35,5 +38,5 @@ class StallLimit:
         self._until_ms = grace_until_ms
 
     def limit_s(self, allowance_s: float) -> float:
-        """Return the duration above which a round trip is a stall. ``allowance_s`` allows for a slow database."""
+        """Return the stall threshold for a round trip. ``allowance_s`` is extra time for a slow database."""
         return allowance_s + (STALL_S if self._extensions < MAX_EXTENSIONS else LONG_STALL_S)

@@ -44,7 +44,7 @@ from raftq_cluster.backends.raft.transport.api import PeerError
 
 MAX_NUMBER: Final = 2**64 - 1
 LogRow: TypeAlias = tuple[int, bytes]  # (term, command)
-ProposalRow: TypeAlias = tuple[int, bytes]  # (number, proposal)
+ProposalRow: TypeAlias = tuple[int, bytes]  # (proposal number, encoded operations)
 
 
 class AppendEntries(NamedTuple):
@@ -128,7 +128,7 @@ class VoteReply(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """Campaign at once. Source: Raft thesis 3.10."""
+    """Tells a follower to start an election at once, to take over the leadership. Source: Raft thesis 3.10."""
 
     term: int
 
@@ -168,7 +168,7 @@ class ProposalsRejected(NamedTuple):
 
 
 class ReadIndexRequest(NamedTuple):
-    """Confirm your leadership, and send your commit index."""
+    """Asks the leader to confirm that it still leads, and to reply with its commit index."""
 
     number: int
 
@@ -236,7 +236,10 @@ class AppliedHashRequest(NamedTuple):
 
 
 class StateDigest(NamedTuple):
-    """The digest of the sender's whole state as of ``entry``; "" or "damaged" if it has none."""
+    """The digest of the sender's whole state as of log index ``entry``.
+
+    If the sender cannot provide a digest, ``digest`` is "" or "damaged".
+    """
 
     entry: int
     digest: str
@@ -289,7 +292,8 @@ def _has_type(kind: type) -> Callable[[object], bool]:
 _Check: TypeAlias = Callable[[object], bool]
 # A short alias, so that each row of ``_KINDS`` fits on one line.
 _N: Final = _is_number
-# Tag -> (message class, one check for each of its fields). ``decode`` requires the numbers to be the first fields.
+# Maps each tag to a message class and to one check for each field of that class. A class must declare its integer
+# fields first, because ``decode`` relies on that order.
 _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     1: (AppendEntries, (_N, _N, _N, _N, _N, _N, _has_type(bool), _is_rows)),
     2: (AppendAck, (_N, _N, _N, _N)),

@@ -1,10 +1,12 @@
 """Move a task to its dead-letter queue when ``max_expired_leases`` of its leases have expired in a row.
 
-Such a task probably crashes its workers, so none of them can report a failure. Any change by the claimant, such as a
-release, resets the count, unless the change sets it, as a worker does when it writes a task's progress. So does any
-move, because the count says nothing about the workers of another queue.
+Such a task probably crashes its workers, so none of them can report a failure. Two things reset the count:
 
-Without the setting, jobs and workflows have the limit ``MAX_EXPIRED_LEASES``, and plain tasks have none.
+- The claimant changes the task, for example by releasing it. A change can avoid the reset by setting the count
+  explicitly, which a worker does when it saves a task's progress.
+- The task moves to another queue, which has different workers.
+
+If ``max_expired_leases`` is not set, jobs and workflows use ``MAX_EXPIRED_LEASES``, and plain tasks have no limit.
 """
 
 from raftq.wire.names import MAX_EXPIRED_LEASES, dead_letter_queue
@@ -16,12 +18,13 @@ from raftq_cluster.core.tables.queue import Task
 
 
 def _is_last_lease(state: State, task: Task) -> bool:
-    """Return whether a task has a lease, perhaps an expired one, whose end moves it to its dead-letter queue."""
+    """Return whether the task's current or just expired lease is the last that ``max_expired_leases`` allows."""
     max_expired_leases = task.queue.effective.max_expired_leases
     if max_expired_leases is None and state.is_active_job(task):
         max_expired_leases = MAX_EXPIRED_LEASES
     if max_expired_leases is None or not task.work.claimant or not task.version:
-        return False  # at version 0, the claimant only shows who inserted the task
+        # There is no limit, or no lease. A task at version 0 has no lease: its claimant only shows who inserted it.
+        return False
     # Add 1 for the current lease, which is not counted in ``expired_leases`` until the next claim.
     return task.work.expired_leases + 1 >= max_expired_leases
 

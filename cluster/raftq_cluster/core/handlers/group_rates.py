@@ -1,4 +1,6 @@
-"""Limit the rate of claims for each group of a queue: to that of its plan, or else to ``rate_per_group``.
+"""Limit the rate of claims for each group of a queue.
+
+A group can have a custom rate (in its *plan*). All other groups use the queue's setting ``rate_per_group``.
 
 Each group has a token bucket (``tables/rates``), which is stored in ``State.rate_limits``. A bucket is one timestamp,
 ``empty_at_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
@@ -73,7 +75,7 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:
-    """Record for ``apply_changed_rates`` that the groups of the queues that match a pattern have a new rate."""
+    """Mark the groups of all queues that match ``pattern``, so that ``apply_changed_rates`` reevaluates them."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
     # Include the throttled groups, because a group can stay throttled for up to ``WAKE_MS`` after its bucket has
     # refilled and was dropped.

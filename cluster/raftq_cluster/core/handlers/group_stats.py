@@ -9,7 +9,8 @@ from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import GroupStats
 from raftq_cluster.core.state import State
 
-MAX_SCANNED: Final = 2_000  # groups that are compared per batch (1 to 2 ms of work)
+# A query ranks this many groups (1 to 2 ms of work) before it yields to other work.
+MAX_SCANNED: Final = 2_000
 
 
 def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:

@@ -40,7 +40,7 @@ _TASK_STATES: Final = {"waiting": "ready", "running": "claimed"}
 
 
 def functions(state: State, _query: queries.WorkflowFunctions, _: int) -> list[str]:
-    """Return the functions that have workflows."""
+    """Return the names of the workflow functions that have at least one workflow in the store."""
     return list(state.workflows.functions)
 
 

@@ -65,7 +65,7 @@ class Doc(NamedTuple):
 
 
 class Lock(NamedTuple):
-    """The version, the claimant and the end of the lease of a set."""
+    """The lock of a doc set: the set's version, its claimant, and the end of the claimant's lease (``at``)."""
 
     version: int
     claimant: str
@@ -100,7 +100,7 @@ class DocSet:
         self.docs: dict[str, Doc] = {}
 
     def saved(self) -> tuple[tuple[Any, ...], str, list[Doc]]:
-        """Return a copy for a snapshot: namespace, key and lock fields; the token; the docs."""
+        """Return a copy for a snapshot, as ``((namespace, key, *lock), token, docs)``."""
         return (self.namespace.name, self.key, *self.lock), self.token, list(self.docs.values())
 
     def count(self) -> int:
@@ -211,7 +211,8 @@ class DocStore:
         if not self.has_capacity_for(claimed.count(None)):
             return store_full("max_empty_sets", MAX_EMPTY_SETS)
         quota = MAX_EMPTY_SETS // 2
-        # The token is charged for each new set, and for each empty set that is not charged to it yet.
+        # Each access token has a quota of empty sets. A claimed set adds to the token's count if the set is new, or if
+        # it is empty and not yet counted for this token.
         adds_empty_set = [
             doc_set is None or (not doc_set.count() and doc_set.token != token)
             for doc_set in claimed
@@ -225,7 +226,10 @@ class DocStore:
     # --- changes --------------------------------------------------------------------------------
 
     def open_set(self, namespace: str, key: str, lock: Lock) -> DocSet:
-        """Set the lock of a set, creating the set if needed. The caller must add docs, or the set is never deleted."""
+        """Store the lock of a doc set, and return the set. Create the set if it does not exist.
+
+        The caller must then add docs, because this method does not schedule the deletion of an empty set.
+        """
         doc_set = self.set_of(namespace, key)
         if doc_set is None:
             space = self.namespaces.get(namespace)
@@ -245,7 +249,7 @@ class DocStore:
         return doc_set
 
     def put_lock(self, namespace: str, key: str, lock: Lock) -> DocSet:
-        """Do what ``open_set`` does, and schedule the deletion of the set if it is empty."""
+        """Store the lock of a doc set, creating the set if needed. If the set is empty, schedule its deletion."""
         doc_set = self.open_set(namespace, key, lock)
         if not doc_set.count():
             heappush(self.deletion_heap, (doc_set.delete_at(), namespace, key))
@@ -345,7 +349,7 @@ class DocStore:
             heapify(self.deletion_heap)
 
     def _set_to_delete(self, item: tuple[int, str, str]) -> DocSet | None:
-        """Return the set of an item of ``deletion_heap``, or None if the item is stale."""
+        """Return the doc set that an item of ``deletion_heap`` refers to, or None if the item is outdated."""
         at, namespace, key = item
         doc_set = self.set_of(namespace, key)
         return None if doc_set is None or doc_set.count() or doc_set.delete_at() != at else doc_set

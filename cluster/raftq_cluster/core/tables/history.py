@@ -1,10 +1,11 @@
-"""Collect a *history event* for each attempt and each task that a log entry ends.
+"""Collect a *history event* whenever a log entry ends an attempt or a task.
 
-Only tasks in queues with a retention get them. That is the setting ``history_ms``. A queue without it has the retention
-in its function record (``functions``), which needs no ``admin`` permission.
+Events are collected only for queues that keep a history. The queue's setting ``history_ms`` says for how long. If that
+is not set, the value comes from the declaration of the queue's function (see ``functions``). Unlike a setting, a
+declaration needs no ``admin`` permission.
 
-Like the events of ``core.events``, they are effects and not state: no rule reads them, and neither snapshots nor the
-applied hash contain them. ``raftq_cluster.history`` stores them.
+History events are output of the state machine, not part of its state. So no operation reads them, and snapshots and the
+applied hash do not include them. ``raftq_cluster.history`` stores them.
 """
 
 from collections.abc import Mapping
@@ -18,7 +19,8 @@ from raftq_cluster.core.tables.task_logs import TaskLogs
 MAX_JOURNAL_BYTES: Final = 4 * 2**20  # the most journal data that one history event carries
 _ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+# Creating a named tuple with this function is twice as fast as calling its class.
+_new: Final = tuple.__new__
 
 
 class HistoryEvent(NamedTuple):

@@ -1,8 +1,12 @@
 """The groups that an operator has paused, and the groups and queues that a worker has snoozed.
 
 A pause and a snooze have the same effect: no task of the group or queue can be claimed, not even a started workflow.
-They are separate rows, so that a snooze never ends or shortens a pause. Rows are independent of tasks, because a pause
-must also hold for a queue that is empty now. ``handlers/pauses`` changes them. The pause of a whole queue is a setting.
+
+- Pauses and snoozes are separate rows, so that a snooze never ends or shortens a pause.
+- The rows are stored apart from the queues, because a pause must last even while its queue is empty.
+- An operator's pause of a whole queue is not stored here, but in the queue's settings.
+
+``handlers/pauses`` changes the rows.
 """
 
 from typing import Final

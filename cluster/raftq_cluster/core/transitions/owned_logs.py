@@ -1,4 +1,7 @@
-"""Append to and trim a task's journal, inbox and stream, and charge them to its queue; see ``tables/task_logs``."""
+"""Append to and trim a task's logs: its journal, inbox and stream. See ``tables/task_logs``.
+
+The size of the logs counts toward the size of the task's queue.
+"""
 
 from raftq_cluster.core.events import ARRIVED
 from raftq_cluster.core.field_types import WORKFLOW, is_suspended, with_fields
@@ -101,7 +104,10 @@ def write_status(state: State, task: Task, logs: TaskLogs, status: bytes) -> Non
 
 
 def open_logs(state: State, task: Task) -> TaskLogs:
-    """Return a task's logs for a change, creating them if needed. Call ``count_logs`` after the change."""
+    """Return a task's logs so that the caller can modify them. Create them if needed.
+
+    Afterwards, the caller must call ``count_logs`` to account for their new size.
+    """
     logs = state.logs.get(task.id)
     if logs is None:
         logs = state.logs[task.id] = TaskLogs(task.id, state.epoch)

@@ -25,7 +25,7 @@ from raftq_cluster.service.service import Service
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Context:
-    """The service and the parts of one HTTP server."""
+    """The objects that all request handlers of one HTTP server share."""
 
     service: Service
     authenticator: Authenticator
@@ -52,7 +52,7 @@ class Route(NamedTuple):
     is_public: bool = False
     """Whether the route needs no token. The handler then gets a ``Client`` whose service refuses every call."""
     parameter: str = ""
-    """A query parameter that selects this route, if the route has the same path as a route of the dashboard."""
+    """For a route that shares its path with the dashboard: only requests with this query parameter use the route."""
 
 
 class Dialect(NamedTuple):

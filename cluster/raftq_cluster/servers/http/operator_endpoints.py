@@ -114,7 +114,9 @@ async def _read_or_default(context: Context, query: Query, default: object) -> R
     try:
         async with asyncio.timeout(METRICS_WAIT_S):
             return await context.service.read(query, stale=True)
-    except (Refusal, TimeoutError):  # an import is unfinished, or the database is unreachable
+    except (Refusal, TimeoutError):
+        # Reads fail during an import or while the database is unreachable. Use the default, so that the other metrics
+        # are still served.
         return ReadResult(context.service.status().index, default)
 
 

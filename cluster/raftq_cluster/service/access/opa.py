@@ -1,4 +1,4 @@
-"""Let a policy agent decide about what the tokens file does not allow.
+"""Ask a policy agent (OPA) whether to allow requests for which the tokens file does not grant enough permissions.
 
 For each request, the node finds which permissions it needs on which queues and namespaces, and which of them the token
 lacks.
@@ -389,7 +389,7 @@ def _caller_of(request: Any) -> str:
 
 
 def _tasks_in(request: Any) -> Sequence[str]:
-    """Return the ids of the tasks on whose queues a request needs a permission."""
+    """Return the ids of the tasks that a request refers to. The request needs permissions on those tasks' queues."""
     match request:
         case op.Modify():
             more = op.more_of(request)

@@ -50,7 +50,7 @@ MAX_P_VALUE: Final = 0.01  # the significance level (p-value) that a trait must 
 
 
 class Trait(NamedTuple):
-    """Something that tasks can share."""
+    """A property that failed tasks may have in common, such as their worker or a field of their value."""
 
     kind: Literal["value", "group", "worker", "host", "release"]
     name: str  # the name of the field, if ``kind`` is "value"
@@ -107,8 +107,8 @@ def failure_documents(
     """
     documents = [convert(failure._asdict(), diagnosis.Failure) for failure in failures]
     if retried:
-        # Take the start of the failures from the queue's statistics, because a retried task records only the time of
-        # its last attempt.
+        # Set ``first`` to the time at which the queue began to fail, according to its statistics. The tasks cannot
+        # provide that time, because a retried task records only its last attempt.
         began = {queue.name: queue.since for queue in service.events().statistics().failing()}
         for document in documents:
             since = began.get(document.queue, 0)
@@ -155,7 +155,8 @@ def _traits(group: str, json_value: bytes) -> Iterator[Trait]:
         yield Trait("group", "", group)
     try:
         value = decode(json_value)
-    except (MsgspecError, ValueError):  # no JSON, or a number that msgspec cannot represent
+    except (MsgspecError, ValueError):
+        # Skip a value that is not JSON, or that contains a number which msgspec cannot represent.
         return
     if not isinstance(value, dict):
         return
@@ -168,7 +169,7 @@ def _traits(group: str, json_value: bytes) -> Iterator[Trait]:
 
 
 def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterator[SharedTrait]:
-    """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often."""
+    """Yield the traits that at least half of the failed tasks have, and that are significantly rarer in ``others``."""
     if len(failed) < MIN_TASKS:
         return
     among_others = _count(others)

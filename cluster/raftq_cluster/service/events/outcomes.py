@@ -1,4 +1,7 @@
-"""Remember when the tasks of one queue last ended, and how many expired instead. Pure; times are log times in ms."""
+"""Track when a queue's tasks last ended, and how many of its tasks have recently expired.
+
+This module does no I/O. Times are log times in ms.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -35,7 +38,7 @@ class Outcomes:
         self._minutes: list[_Minute] = []
 
     def add(self, at: int, tally: QueueTally) -> None:
-        """Add the events of the second ``at``."""
+        """Record ``tally``, the queue's event counts for the one-second interval at the time ``at``."""
         if ended := tally.ended:
             self.ended_at = at
             self.tried_at = 0

@@ -1,4 +1,4 @@
-"""Build operations on tasks that have an integer id, for the short verbs of the text protocol and for TaskQ.
+"""Build operations on tasks that have an integer id, for TaskQ and for text commands such as ``enq`` and ``deq``.
 
 The integer is called ``serial``: 1, 2, 3 and so on in each queue, never used twice.
 """

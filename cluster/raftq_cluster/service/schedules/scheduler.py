@@ -53,7 +53,7 @@ class _Service(Builder, Protocol):
 
 
 class Scheduler:
-    """Runs the schedules of this node's shard. It writes through the service, which adds the storage limits."""
+    """Runs the schedules of this node's shard. It writes through the service, so that the storage limits apply."""
 
     def __init__(self, backend: Backend, service: _Service) -> None:
         self._backend = backend

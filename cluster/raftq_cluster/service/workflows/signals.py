@@ -257,9 +257,9 @@ class _Watch:
         self._is_inherited = reading is not None
 
     async def _ask(self, verb: str, document: Document) -> Any:
-        """Run a read verb on the workflow.
+        """Send a read request about the workflow, and return the reply.
 
-        Look in its function's queues first, because a task in another shard can have the same id.
+        Look first in the queues of the workflow's function, because a task in another shard can have the same id.
         """
         try:
             return await self.store.ask(verb, document, self._queue)

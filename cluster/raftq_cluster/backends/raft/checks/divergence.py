@@ -16,7 +16,10 @@ UNDECIDED: Final = "undecided"
 
 
 class Divergence(NamedTuple):
-    """What the members have reported for one log entry, and by which rule this node has diverged."""
+    """The evidence that this node's state has diverged: what each member has reported for one log entry.
+
+    ``is_by_majority`` is True if this node differs from a majority, and False if it was compared with the leader.
+    """
 
     what: str  # what was compared: the applied hash or the state digest
     entry: int
@@ -27,7 +30,7 @@ class Divergence(NamedTuple):
 
 
 class DivergenceVerdict(NamedTuple):
-    """The verdict on one node, and whether a majority has decided it rather than the leader."""
+    """Whether a node has diverged. ``is_by_majority`` is True if a majority's value decided that, not the leader's."""
 
     verdict: str  # AGREES, DIVERGED or UNDECIDED
     is_by_majority: bool

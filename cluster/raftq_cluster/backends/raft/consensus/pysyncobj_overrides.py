@@ -71,7 +71,7 @@ GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")
 
 _OBSERVED: Final = tuple(FIELDS[name] for name in ("state", "term", "leader", "noop_index"))
 _Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term): the library's form
-_NOOP: Final = b"\x01"  # what the library appends when a leadership begins
+_NOOP: Final = b"\x01"  # the entry that the library appends when this node becomes the leader
 
 
 class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
@@ -143,7 +143,8 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
             self._log.reserve(len(_NOOP), entries=1)
         except StorageFullError:
             if not getattr(self, FIELDS["voters"]):
-                raise  # no other voter could be the leader
+                # Fail, because this node is the only voter, so no other node can lead in its place.
+                raise
             return  # stay a candidate until the election times out
         _begin_leadership(self)
 

@@ -79,10 +79,14 @@ class Progress:
         self.sent_bytes = 0  # bytes sent since the last time that nothing was in flight
         self.sent_commit = 0  # the last commit index that was sent
         self.sent_round = 0  # the last ReadIndex round that was sent
-        self.awaited = 0  # the last entry for which the follower's clients wait
+        # The index of the latest entry for whose commit a client of this follower is waiting.
+        self.awaited = 0
 
     def rewind(self, next_index: int) -> None:
-        """Probe again from ``next_index``, in a new epoch, and disregard the entries in flight."""
+        """Restart replication to this follower at ``next_index``, in the state PROBE.
+
+        Incrementing ``epoch`` marks the replies to all earlier appends as outdated.
+        """
         self.next = max(next_index, self.match + 1)
         self.epoch += 1
         self.state = PROBE
@@ -200,12 +204,12 @@ class Replication:
     ) -> None:
         """Send each connected peer whatever is due: entries, the commit index, a read round or a heartbeat.
 
-        A peer first gets its entries or a heartbeat, which also carry the commit index and the read round. If it then
-        still lacks one of these two, it gets an empty append:
+        Entries and heartbeats also carry the commit index and the ReadIndex round. If a peer gets no such message but
+        needs one of those two values, it gets an append without entries:
 
-        - for a read round, at once;
-        - for a commit index alone (a commit notice), at once if the peer's clients wait for an entry;
-        - for any other notice, at ``notice_due_s``. All peers share that time, and the engine calls this again then.
+        - A new ReadIndex round is sent at once.
+        - A new commit index is sent at once if the peer's clients are waiting for an entry.
+        - Otherwise a new commit index is delayed until ``notice_due_s``, when the engine calls this method again.
         """
         is_notice_due = now_s >= self.notice_due_s
         is_notice_delayed = False
@@ -214,7 +218,8 @@ class Replication:
             if not progress.is_up:
                 continue
             must_send = is_heartbeat or round_ > progress.sent_round
-            if progress.next <= self._log.memory.base_index:  # the entry is no longer in the log
+            if progress.next <= self._log.memory.base_index:
+                # The peer's next entry has been compacted away, so send a snapshot.
                 progress.state = SNAPSHOT
                 self._snapshots.begin_or_continue(peer, term)
                 if must_send:

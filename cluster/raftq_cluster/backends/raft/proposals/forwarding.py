@@ -75,7 +75,7 @@ class ProposalForwarding:
         # Only the leader uses the next two fields. ``update_leadership`` empties them when the leader changes.
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
-        # The term of ``queue`` and ``_forwarded_proposals``; 0 on a non-leader.
+        # The term in which this node leads, or 0 if it is not the leader.
         self._leading_term = 0
         self._last_expiry_check_s = 0.0
         applier.set_proposal_lookup(self._pop_proposal)
@@ -101,7 +101,10 @@ class ProposalForwarding:
         return not self._local_proposals.is_empty or reads.is_waiting or reads.is_applying
 
     def submit(self, proposal: Proposal, why_not: str) -> bool:
-        """Accept a proposal and return True. If ``why_not`` is set or too much is pending, fail it and return False."""
+        """Accept a proposal and return True, or fail it and return False.
+
+        The proposal fails if the caller gives a reason in ``why_not``, or if too many bytes of proposals are pending.
+        """
         if not why_not and self._local_proposals.is_full:
             why_not = _BACKLOG_FULL
         if why_not:

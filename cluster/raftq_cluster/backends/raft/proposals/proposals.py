@@ -74,7 +74,8 @@ class Proposal:
         self.data = data
         self.sink = sink
         self.origin: Origin = (0, 0)  # (process, number); set when the proposal is submitted
-        self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
+        # The id of the node that forwarded the proposal, or "" if it comes from a client of this node.
+        self.forwarded_by = ""
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
         # Whether to deliver the outcomes before others of the same entry. Set for waiting workers' claims.
@@ -298,7 +299,7 @@ class LocalProposals:
         self._requeue(lost)
 
     def take_back_unsent(self, proposals: Sequence[Proposal]) -> None:
-        """Requeue proposals that were marked as sent, but neither left this node nor entered its log."""
+        """Requeue proposals that were marked as sent, although they were never transmitted or appended to the log."""
         self._requeue([proposal for proposal in proposals if proposal.number in self._sent])
 
     def _requeue(self, proposals: Sequence[Proposal]) -> None:
@@ -309,13 +310,13 @@ class LocalProposals:
             self._waiting.appendleft(proposal)
 
     def expire_waiting(self, cutoff_s: float) -> list[Proposal]:
-        """Remove and return the waiting proposals submitted at or before ``cutoff_s``. They are in no log."""
+        """Remove and return the unsent proposals submitted at or before ``cutoff_s``. They can never be applied."""
         return self._remove(
             [proposal for proposal in self._waiting if proposal.submitted_s <= cutoff_s]
         )
 
     def expire_sent(self, cutoff_s: float, max_bytes: int = MAX_PENDING_BYTES) -> list[Proposal]:
-        """Remove and return the sent proposals that were submitted by ``cutoff_s``. They may be in a log.
+        """Remove and return the sent proposals submitted at or before ``cutoff_s``. They may still be applied.
 
         Proposals larger than ``max_bytes`` are kept.
         """

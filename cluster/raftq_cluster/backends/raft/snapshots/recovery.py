@@ -112,7 +112,7 @@ def _list_value_files(store: Store, usage: Usage) -> None:
 def read_records(
     reader: SnapshotReader, codec: Format, usage: Usage, progress: StartProgress | None = None
 ) -> Iterator[list[Record]]:
-    """Yield the records of a snapshot in this node's directory, chunk by chunk, and add their references to ``usage``.
+    """Yield the records of a local snapshot, chunk by chunk. Record in ``usage`` which value files they refer to.
 
     Raises:
         CodecError: a chunk is malformed.

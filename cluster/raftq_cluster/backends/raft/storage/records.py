@@ -28,7 +28,7 @@ _SEGMENT_MAGIC: Final = b"RAFTQLOG"
 _CRC: Final = Struct("<I")
 _FIELDS: Final = Struct("<3sBIQQI")  # magic, kind, body bytes, index, term, CRC of the body
 _SEGMENT: Final = Struct("<8sIQQQQ")  # magic, version, number, base index, base term, previous end
-_MARK_BODY: Final = Struct("<QQ")  # floor, commit index
+_MARK_BODY: Final = Struct("<QQ")  # the number of the log's lowest segment, and the commit index
 
 SEGMENT_HEADER_BYTES: Final = _SEGMENT.size + _CRC.size
 RECORD_HEADER_BYTES: Final = _CRC.size + _FIELDS.size
@@ -51,7 +51,7 @@ class Position(NamedTuple):
 
 
 class SegmentHeader(NamedTuple):
-    """The header of a segment. It describes the log before this segment."""
+    """The header of a segment file. It records where the log ended when this segment was started."""
 
     number: int
     base_index: int  # last entry before this segment's first record
@@ -62,12 +62,15 @@ class SegmentHeader(NamedTuple):
 # Not frozen, because that triples the cost of creating a Record, and recovery creates one for each log entry.
 @dataclass(slots=True)
 class Record:
-    """One record. ``end`` is the offset after it.
+    """One record of a segment file. ``end`` is the offset of the first byte after the record.
 
-    MARK: the log is on disk up to a ``Position``, whose segment and offset are stored in the fields ``index`` and
-    ``term``; ``body`` contains the floor, the log's lowest segment, and the commit index.
-    ENTRY: ``body`` is the log entry. END: the log now ends with the entry (index, term). RESET: the log is empty and
-    continues after (index, term).
+    The meaning of the other fields depends on ``kind``:
+
+    - ENTRY: ``body`` is the log entry at (``index``, ``term``).
+    - END: the log now ends with the entry (``index``, ``term``).
+    - RESET: the log is now empty, and continues after (``index``, ``term``).
+    - MARK: the log is synced up to a position. ``index`` holds that position's segment number, and ``term`` its offset.
+      ``body`` holds the number of the log's lowest segment, and the commit index.
     """
 
     kind: int
