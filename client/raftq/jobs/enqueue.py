@@ -1,7 +1,8 @@
 """Send the inserts of jobs. The cluster decides what happens if a job's ``key=`` is in use, in the same request.
 
-So the id of a job with a key is certain only after the response: a duplicate gets the id of the existing job. In a
-batch, for example, a job is prepared before the ids of its dependencies are certain. :func:`resolved` corrects them.
+If the key is in use, the job's handle gets the id of the existing job. So the id of a job with a key is final only
+after the response. An insert that depends on such a job may have been prepared earlier, for example in a batch.
+:func:`resolved` replaces the outdated ids in that insert.
 """
 
 from collections.abc import Mapping, Sequence
@@ -88,7 +89,7 @@ def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
-    """Find the ids of the jobs' dependencies that were given by key."""
+    """Look up the id of each dependency that the caller has identified only by its key."""
     for job in jobs:
         for dependency in ref_of(job).dependencies.values():
             await dependency.look_up(client, is_latest=True)

@@ -69,7 +69,7 @@ class Run:
         return self._objects()[1]
 
     def state(self) -> RunState:
-        """Return what the run has changed about its job."""
+        """Return the changes that the running function has made to its job through ``raftq.current_job()``."""
         return self._objects()[0]
 
     def current_jobs(self) -> list[CurrentJob]:
@@ -141,7 +141,10 @@ class Run:
         return decode_custom(type_, value)
 
     def set_result(self, result: object) -> None:
-        """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
+        """Check and encode the function's result.
+
+        This is called inside the middleware chain, so that middlewares see the exception if the result is invalid.
+        """
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
                 f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"
@@ -153,7 +156,8 @@ class Run:
             return
         try:
             fields = results.encode(spec_of(self._function).arguments, result)
-        except TypeError as error:  # a retry would repeat the work and fail here again
+        except TypeError as error:
+            # Fail the job for good, because a retry would repeat the work and again be unable to encode the result.
             raise Reject(f"the function has run, but {error}") from error
         if not self._is_kept:
             self._result = results.of_deleted_child(self._task, fields)

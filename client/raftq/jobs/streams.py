@@ -26,7 +26,10 @@ _POSITIONS: Final = 2**36
 
 
 def encode_chunk(chunk: object) -> Raw:
-    """Return the JSON of a chunk, so that later changes of the object have no effect. Raises as ``CurrentJob.emit``."""
+    """Encode a chunk as JSON right away, so that the caller can change the object without affecting the stream.
+
+    Raises the errors that ``CurrentJob.emit`` documents.
+    """
     try:
         text = encode_payload(encode(chunk, "the chunk"))
         # Check the nesting now. Chunks are sent in batches, and one too deeply nested chunk would fail its whole batch.
@@ -45,10 +48,12 @@ def first_cursor_of(id_: str) -> int:
 
 
 class StreamReader:
-    """Reads the stream of a task from a cursor on. ``in_memory`` limits the wait, so that a test fails fast.
+    """Reads a task's output stream, starting after the cursor ``after``.
+
+    ``in_memory`` is set in tests. It limits how long a read waits, so that a test without a worker fails fast.
 
     Raises:
-        InvalidRequest: the cursor is not known to be of this task.
+        InvalidRequest: the cursor comes from another job's stream, or may do so.
     """
 
     def __init__(

@@ -1,11 +1,13 @@
-"""Decide whether code may continue a workflow. Pure.
+"""Decide whether the current code may continue a workflow. Pure.
 
-Besides its commands, an entry has metadata about what else the body did: its patches, the signals that it read or began
-to wait for, and how it ended. Replay derives the same metadata, and code that differs in it is incompatible. Otherwise
-a typo before a ``receive`` would look like a failure of the workflow, and its payment would be refunded.
+A journal entry records the steps, timers and children that the body started. It also has metadata about what else the
+body did: its calls of ``flow.patched``, the signals that it read or began to wait for, and how it ended.
 
-A requeue or a fork *supersedes* the last entries before it, because the body is meant to take another path there. Their
-metadata does not count. The first entry after them has new metadata for all of them.
+Replay computes this metadata again. If it differs from the recorded metadata, the code is incompatible. Without this
+check, a newly deployed bug that raises during replay would count as a failure of the workflow, and run its undo steps.
+
+After a requeue or a fork, the body is meant to behave differently than the last entries recorded. These entries are
+*superseded*: their metadata is not compared. The first entry after them records new metadata for all of them.
 """
 
 from collections import Counter
@@ -32,7 +34,7 @@ _STATES: Final = {
 
 
 class CodeChanged(Exception):  # noqa: N818 - public name
-    """The code of a workflow does not match its journal. It is never raised inside the body."""
+    """The code of a workflow does not match its journal. The workflow's own code never sees this exception."""
 
     def __init__(self, message: str, step: int = 0) -> None:
         super().__init__(message)
@@ -71,7 +73,7 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     taken_back = set[int]()
     is_superseded = False
     for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
-        # The body must not see the failure of a command that a requeue repeats.
+        # Remove the failure events of the commands that a requeue runs again, so that replay hides them from the body.
         failures = [
             event
             for event in entry.events

@@ -1,8 +1,11 @@
 """Record the outcome of validating a journal's values, so that each replay gets the same values. Pure.
 
-The journal has a producer's JSON as it was sent, and results with the classes of an older release. The outcome
-of their validation is stored in ``JournalEntry.decoded``, once for each release that has changed those classes, before
-any work that may depend on it begins. :mod:`raftq.jobs.serialization.codec` makes and reads the items.
+Some values in a journal must be validated before the workflow can use them: JSON as a producer has sent it, and results
+that were written with an older version of the application's classes. A validator may return something different each
+time. So the validated value is stored in ``JournalEntry.decoded``, before any work that may depend on it begins. If a
+later release changes the classes, the value is validated and stored again.
+
+:mod:`raftq.jobs.serialization.codec` encodes and decodes the stored values.
 """
 
 import sys
@@ -30,11 +33,11 @@ _Items = dict[tuple[str, str], Raw]
 
 
 class _ItemTooLarge(InvalidValue):
-    """Validation has made a value larger than the limit."""
+    """Validation has enlarged a value, for example by adding defaults, so that it no longer fits into the journal."""
 
 
 class Decoded:
-    """The validation outcomes ("items") of one journal, both stored and not yet stored."""
+    """The validated values of one workflow: those already stored in its journal, and those still to be stored."""
 
     def __init__(self) -> None:
         self.unstored: _Items = {}

@@ -162,7 +162,7 @@ class Workflow(JobFunction[P, R_co]):
 
 
 class WorkflowSpec(JobSpec):
-    """Runs the body of a workflow function: on a worker, or to check a journal.
+    """Runs the body of a workflow function, either on a worker or to check that the code can replay a journal.
 
     Args:
         workflow: the function.
@@ -188,7 +188,8 @@ class WorkflowSpec(JobSpec):
         """
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
-        to_raw(insert.value, MAX_VALUE_BYTES)  # refuses arguments that no journal could store
+        # Encode the arguments only to check them: this raises if they could not be stored in the journal.
+        to_raw(insert.value, MAX_VALUE_BYTES)
         is_replacement = insert.if_key_exists == "replace"
         return insert if is_replacement else replace(insert, if_key_exists="keep")
 
@@ -298,7 +299,8 @@ class WorkflowSpec(JobSpec):
             machine = replayed(machine, entries)
             if not machine.has_started():
                 refuse_started_job(task)
-            # Check that the arguments can be decoded, unless they include jobs, which may not have ended yet.
+            # Check that the arguments can be decoded. Skip the check if a job was passed as an argument, because that
+            # job's result may not exist yet.
             if not machine.has_started() and job_state.JOBS not in task.job_header:
                 arguments = msgspec.Raw(msgspec.json.encode(task.value))
                 header = msgspec.Raw(msgspec.json.encode(task.job_header))

@@ -1,8 +1,10 @@
-"""The journal and the inbox of a workflow: read them, and append for the worker that holds its task.
+"""Read the journal and the inbox of a workflow, and append to the journal while this worker holds the task.
 
-An append names the claim and the end of the journal. So a worker that has lost its lease, or whose cluster was restored
-from a backup, appends nothing. The last entry of a claim shares the commit that ends the claim. If that is refused, the
-entry is stored on its own, so that no result of a step is lost, and the next claim tries the rest again.
+Each append states the worker's claim, and the position at which the worker expects the journal to end. So the node
+refuses the append if the worker has lost its lease, or if the cluster was restored from a backup.
+
+The last entry of a claim is sent with the commit that ends the claim. If the node refuses that commit, the entry is
+sent again alone, so that no step result is lost. The next claim then retries the rest of the commit.
 """
 
 import asyncio
@@ -240,10 +242,12 @@ class Journal:
         return await through_outages(client, lambda: client.logs(self._task.id, **positions))
 
     async def append(self, draft: Draft) -> None:
-        """Store an entry, delete the inbox messages that it takes, and insert its children, atomically.
+        """Atomically store a journal entry, delete the inbox messages that it consumes, and insert its child tasks.
+
+        If the store is full, the request is retried for a while, unless it inserts children.
 
         Raises:
-            RaftqError: the node has refused the request. Only an entry without children waits for a full store.
+            RaftqError: the node has refused the request.
         """
         text = Raw(msgspec.json.encode(draft.entry))
         parts = self._parts(draft, text)
@@ -369,7 +373,7 @@ class Journal:
             is_cancelled = bool(ending.modification.changes[0].cancel)
             has_results = any(isinstance(event, wire.Done) for event in draft.entry.events)
             if isinstance(error, Overloaded) and is_cancelled and not has_results:
-                # Send the cancellation without the entry, so that the full store accepts it.
+                # The store is full. Retry the cancellation without its journal entry, which would need space.
                 return self.completion(ending)
             if isinstance(error, DependencyError) and ending.kind != "released":
                 # A workflow cannot end if a signal has arrived since its last read. So refuse further signals, or a

@@ -1,8 +1,13 @@
 """One claim of a workflow: replay its journal, then append entries and run steps until only waiting is left.
 
-Each turn collects events, feeds them to the machine, and appends one entry with them and the commands that they have
-caused. Work begins only when its entry is stored. If an append fails, the machine is ahead of the journal, so it is
-discarded with the claim. An entry after which nothing runs here is stored by the commit that ends the claim.
+The *machine* is the workflow's state in memory. Each turn of the main loop does the following:
+
+1. It collects events, such as step results and signals, and feeds them to the machine.
+2. It appends one journal entry, with these events and the resulting commands (new steps, timers and children).
+3. Once the entry is stored, it starts these commands.
+
+If an append fails, the machine has seen events that the journal lacks. So the machine is discarded, and the claim ends.
+If an entry leaves this worker nothing to run, the entry is sent with the claim's final commit.
 """
 
 import asyncio
@@ -54,8 +59,8 @@ POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, 
 # How long a workflow's body may block the event loop before the supervisor kills the worker. If the workflow's timeout
 # is shorter, that timeout applies instead.
 MAX_BODY_S: Final = 60.0
-# A step fails after this many leases have expired while it ran. This is below ``MAX_EXPIRED_LEASES``, so that the body
-# can still compensate before the node dead-letters the workflow.
+# A step fails once the workflow's lease has expired this many times while the step ran. The limit is below
+# ``MAX_EXPIRED_LEASES``, so that the workflow can still run its undo steps before the node dead-letters it.
 MAX_CRASHES: Final = 5
 # A workflow whose journal reaches its entry or size limit is cancelled. The journal may then grow to this multiple of
 # the limits, to record the cancellation and the undos.
@@ -70,7 +75,7 @@ _log = logging.getLogger("raftq.worker")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Program:
-    """What the runner needs of a workflow function."""
+    """A workflow function, together with the settings and shared objects that ``Runner`` needs to run it."""
 
     function: JobDefinition
     body: Body
@@ -110,12 +115,14 @@ class Runner:
         self._run_body = _body_caller(program, services, task)
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
-        self._events: list[TimedEvent] = []  # events from this worker that are not yet in an entry
+        # The events from this worker, such as step results, that are not yet in a journal entry.
+        self._events: list[TimedEvent] = []
         # The inbox messages that were fetched together with the journal. None once they have been used.
         self._first_messages: list[LogRecord] | None = None
         # Only the first journal entry of a claim names the worker, so this is cleared after that entry.
         self._worker_name = services.client.claimant
-        self._is_cached = False  # whether the machine outlives this claim
+        # True once the workflow's state (``_machine``) is cached for a later claim, so ``run`` must not close it.
+        self._is_cached = False
         self._refusal = ""  # why the node has refused to insert new children, or ""
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
         # Set if a step's streamed output could not be stored. The main loop then raises it to release the task.
@@ -135,7 +142,7 @@ class Runner:
         self._clock_offset_ms = task.modified - services.client.clock.monotonic() * 1_000
 
     def _now_ms(self) -> int:
-        """Return the cluster's time, or a little less. The worker's own time of day is never used."""
+        """Estimate the cluster's current time, erring on the early side. The worker's wall clock is never used."""
         estimate = round(self._clock_offset_ms + self._services.client.clock.monotonic() * 1_000)
         return max(estimate, self._min_now_ms, self._machine.loop.now_ms)
 
@@ -159,7 +166,7 @@ class Runner:
         self._wakeup.set()
 
     async def run(self) -> Completion:
-        """Run until the workflow has ended or only waits, and return the commit."""
+        """Run the workflow until it ends or has to wait. Return the commit that ends this claim of its task."""
         self._refuse_incomplete_fork()
         # Set the task that the body's log records refer to. Failures of steps do not count as its attempts. The task's
         # value is left out, because a cached body would keep that value in memory.
@@ -233,7 +240,8 @@ class Runner:
             alarm.cancel()
         for attempt in self._attempts.values():
             attempt.stop()
-        while self._attempts:  # stopped attempts occupy the worker's slot until they have ended
+        # Wait until the stopped attempts have ended, so that the worker does not reuse their slot too early.
+        while self._attempts:
             self._wakeup.clear()
             await self._wakeup.wait()
 
@@ -281,7 +289,10 @@ class Runner:
         return [c for c in self._machine.open.values() if c.kind == "step" and c.at <= now_ms]
 
     def _suspect_step(self, now_ms: int) -> Command | None:
-        """Return the step that has to run alone because it may crash the worker. Each claim chooses the same one."""
+        """Return a due step that is suspected of crashing workers, and so must run alone; None if there is none.
+
+        Among several suspects, choose the one that was due first, so that successive claims agree on the step.
+        """
         suspects = [
             step for step in self._due_steps(now_ms) if step.crashes >= SUSPECT_EXPIRED_LEASES
         ]
@@ -425,7 +436,10 @@ class Runner:
         return bool(command.row.child) and not must_cancel
 
     def _report(self) -> None:
-        """Store the status and progress periodically during a long claim. A short claim leaves that to its commit."""
+        """Send the workflow's status and progress to the node, if they have changed and a report is due.
+
+        If the claim ends before the first report is due, only its final commit stores them.
+        """
         if self._loop.time() < self._report_at_s:
             return
         # Allow the next report after half of the poll interval. With the full interval, a poll that comes slightly
@@ -502,7 +516,7 @@ class Runner:
         return [c for c in self._machine.open.values() if c.kind == "timer" and c.at <= now_ms]
 
     async def _collect(self) -> tuple[int, list[TimedEvent]]:
-        """Return the time of the next entry, and its events in the order of the cluster's clock."""
+        """Return the timestamp for the next journal entry, and the events for that entry, sorted by cluster time."""
         now_ms = self._now_ms()
         events: list[TimedEvent] = []
         if (messages := await self._read_inbox(now_ms)) is not None:
@@ -526,7 +540,8 @@ class Runner:
     async def _read_inbox(self, now_ms: int) -> list[LogRecord] | None:
         """Return the oldest inbox messages, or None if no read is due.
 
-        A due timer forces a read, so that it never fires before a message that has arrived earlier.
+        The inbox is also read whenever a timer is due. Otherwise the workflow could see the timer fire before it sees a
+        message that has arrived earlier.
         """
         messages, self._first_messages = self._first_messages, None
         read_ms = -1 if messages is None else self._task.modified
@@ -599,7 +614,7 @@ class Runner:
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
-        # For a child whose key is in use: the change that frees the key, or None if there is none.
+        # Maps each child whose key another task holds to the change that frees the key (None if it cannot be freed).
         conflicts: dict[Command, Change | None] = {}
         while True:
             commands = _limited(self._commands_to_record(fed), max_children)
@@ -867,9 +882,10 @@ class Runner:
             await children.cancel(self._services.client, command)
 
     def _end_attempt(self, output: Output, event: Any) -> None:
-        """Queue an attempt's outcome for the journal.
+        """Queue ``event``, the outcome of a step's attempt, for the next journal entry.
 
-        If its output was refused because the store is full or the task is lost, drop the outcome and end the claim.
+        The node refuses the step's streamed output if the store is full, or if this worker has lost the lease. In that
+        case, discard the event, and make the main loop release the workflow's task.
         """
         self._end_command(event)
         if isinstance(event, wire.Retry) and not event.error:
@@ -919,7 +935,7 @@ def _result_bytes(events: Sequence[wire.Event]) -> int:
 
 
 def _limited(commands: list[Command], max_children: int) -> list[Command]:
-    """Return as many commands as fit into an entry."""
+    """Return the commands that fit into one journal entry. At most ``max_children`` of them insert a task."""
     inserting = [command for command in commands if command.kind in _INSERTING_KINDS]
     left_out = set(inserting[max_children:])
     return [command for command in commands if command not in left_out][:MAX_ENTRY_COMMANDS]

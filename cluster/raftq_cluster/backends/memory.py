@@ -63,7 +63,7 @@ class MemoryBackend(LogBackend):
         now_ms = self._clock()
         outcomes = self._machine.outcomes_without_entry(operations, now_ms)
         if outcomes is None:
-            # Claims that wait for the inserted tasks go into the same entry.
+            # Apply the waiting claims in the same entry as the inserts, so that they get the new tasks at once.
             claims, claims_sink = self._take_waiting_claims(operations)
             segments = [operations, claims]
             sinks = [sink, claims_sink]
@@ -125,7 +125,7 @@ class MemoryBackend(LogBackend):
         )
 
     async def change_members(self, change: MemberChange) -> None:
-        """Refuse all membership changes. ``RaiseFormat`` succeeds, because the newest rules are always in force."""
+        """Refuse all membership changes. ``RaiseFormat`` is a no-op, because this backend uses the newest format."""
         if isinstance(change, RaiseFormat):
             return
         raise BackendError("change_refused", "a node in memory has no other members")

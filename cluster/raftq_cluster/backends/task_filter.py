@@ -31,16 +31,17 @@ _RESPELLINGS: Final[tuple[Callable[[str], str], ...]] = (
     lambda text: re.sub(r"(\w)=", r'\1":', re.sub(r", (?=\w+=)", ',"', text)),
     # JSON is printed with spaces but stored without them, so remove the spaces after ":" and ",".
     lambda text: text.replace('": ', '":').replace(", ", ","),
-    # Python escapes non-ASCII characters.
+    # Escape non-ASCII characters, to match JSON that Python has written.
     lambda text: "".join([char if char.isascii() else json.dumps(char)[1:-1] for char in text]),
-    lambda text: text.replace("/", "\\/"),  # PHP escapes slashes
-    # Go escapes HTML characters.
+    # Escape slashes, to match JSON that PHP has written.
+    lambda text: text.replace("/", "\\/"),
+    # Escape "<", ">" and "&", to match JSON that Go has written.
     lambda text: text.translate({ord(char): f"\\u{ord(char):04x}" for char in "<>&"}),
 )
 
 
 class TaskFilter(NamedTuple):
-    """The fields of ``wire.TaskFilter``. An empty one selects every task."""
+    """The conditions by which tasks are selected, as in ``wire.TaskFilter``. An empty field sets no condition."""
 
     group: str = ""
     err: str = ""
@@ -51,7 +52,11 @@ class TaskFilter(NamedTuple):
     text: str = ""
 
     def may_select(self, task: Task) -> bool:
-        """Return whether a task matches. With a ``text``, the caller must still check its row with :meth:`has_text`."""
+        """Return False if a task does not match this filter.
+
+        Values that are large or on disk are not searched for ``text`` here. So if ``text`` is set, the caller must
+        confirm a result of True with :meth:`has_text`.
+        """
         shared = task.shared
         group, err, error, origin, key_prefix, since, text = self
         if (

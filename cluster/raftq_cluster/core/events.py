@@ -30,7 +30,8 @@ MAX_ERROR_CHARS: Final = 200  # an event keeps at most this much of an error's f
 # ids contain no spaces.
 NEW_PROGRESS: Final = " progress "
 
-Raw: TypeAlias = tuple[Any, ...]  # an ``Event`` as a plain tuple, which may end after ``by``
+# An ``Event`` as a plain tuple. The fields after ``by`` may be omitted.
+Raw: TypeAlias = tuple[Any, ...]
 
 
 class Event(NamedTuple):

@@ -39,7 +39,7 @@ class StoreLimit(NamedTuple):
 
 
 class PrefixCap(NamedTuple):
-    """The fixed limits of a prefix. None means no limit."""
+    """The configured storage limits for all queues under one name prefix. None means no limit."""
 
     prefix: str
     max_tasks: Count | None

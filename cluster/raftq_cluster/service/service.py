@@ -166,7 +166,7 @@ class Service:
         self.warning_sources.append(partial(warnings_of, self.scheduler.failure))
 
     def _use(self, state: ServiceState) -> None:
-        """Adopt ``state``, and create shortcuts to those of its attributes that are never replaced."""
+        """Use ``state`` as the shared state, and copy its constant attributes to ``self`` for quicker access."""
         self.shared = state
         self._backend = state.backend
         self._waiters = state.waiters
@@ -222,8 +222,8 @@ class Service:
         """
         if outage:
             _log.warning("this node cannot serve: %s", outage)
-            # The outcome is unknown, because the leader may already have given a task to a waiting claim. A retry with
-            # the same idempotency key gets that task.
+            # End the waiting claims with ``outcome_unknown``, because the leader may already have given one of them a
+            # task. A client that retries with the same idempotency key gets that task.
             self._waiters.end_all(NotDone("outcome_unknown", outage))
         elif self._feed.outage:
             _log.info("this node can serve again")
@@ -320,7 +320,10 @@ class Service:
         return self._waiters.add(claim, wait_ms, sink, tenant, only_watches=only_watches)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
-        """Claim as :meth:`claim` does, and return the log index and outcome. Cancellation releases any tasks."""
+        """Like :meth:`claim`, but wait for the result, and return the log index and the outcome.
+
+        If this coroutine is cancelled, any tasks that it has claimed are released.
+        """
         return await self.result_of_wait(claim, partial(self.claim, claim, wait_ms))
 
     async def result_of_wait(
@@ -343,7 +346,8 @@ class Service:
             result: tuple[int, Outcome] = await future
         except asyncio.CancelledError:
             cancel()
-            if not future.cancelled():  # the outcome arrived just before the cancellation
+            # If the outcome arrived just before the cancellation, nobody will receive its tasks, so release them.
+            if not future.cancelled():
                 self.give_back(claim, future.result()[1])
             raise
         return result
@@ -398,7 +402,7 @@ class Service:
     def next_change(
         self, ids: Collection[str], tenant: str = NO_TOKEN, *, watch: Watch = "any_change"
     ) -> asyncio.Future[bool]:
-        """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
+        """Return a future that completes when a task in ``ids`` may have changed. Cancel it when you stop waiting.
 
         :meth:`Watches.next_change` says what ``watch`` means.
 
@@ -745,7 +749,8 @@ class Service:
     ) -> Operation | Refused:
         """Add the storage limits to an operation's header, or refuse the operation.
 
-        An operation that is certain to be refused is refused here, because its log entry would take space too.
+        Normally the state machine enforces the limits. But if a refusal is certain, this method refuses the operation
+        itself, so that the operation takes no space in the log.
         """
         if load.log_format < NEWEST and (too_new := feature_refusal(operation, load.log_format)):
             return too_new

@@ -62,7 +62,7 @@ class Forward:
     by_id: str = ""
     """The field of the request that names a task."""
     merge: Merge | None = None
-    """Merges the replies of several shards. None for a verb about one item, which only its own shard answers."""
+    """The function that merges the shards' replies. None if the verb concerns one item, so only one shard replies."""
     lists_data: bool = False
     """Whether the verb lists stored data. Such a list can miss queues that move between shards while it is read."""
     reads_history: bool = False

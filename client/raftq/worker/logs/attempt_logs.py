@@ -138,7 +138,10 @@ class JobLogHandler(logging.Handler):
 
 
 def _is_for(handler: JobLogHandler, record: logging.LogRecord) -> bool:
-    """Return whether a record concerns the running attempt, and no other ``JobLogHandler`` is nearer to its logger."""
+    """Return whether ``handler`` should store a record in the running attempt's log.
+
+    If the record propagates to several instances of ``JobLogHandler``, only the first of them stores it.
+    """
     name = record.name or ""
     # Skip the records of raftq and asyncio, which may concern other jobs. For example, asyncio logs an unretrieved
     # exception wherever the garbage collector happens to run.

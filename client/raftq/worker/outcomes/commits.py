@@ -1,12 +1,13 @@
 """Send the commits of a worker.
 
-Tasks that end while a commit is in progress are committed together in the next request. That request waits only a few
-milliseconds for the previous response, so several requests are in flight on a slow network.
+The commits of tasks that end while a request is in flight are merged into the next request. That request waits only a
+few milliseconds for the previous response, so several requests are in flight on a slow network.
 
-If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
-with docs, depends, posts or keys is never merged, because that could change its outcome.
+If a merged request is refused, each commit is sent separately, so that no task fails because of another task. Some
+commits are never merged, because merging could change their outcome: those that write docs, depend on other tasks, post
+to an inbox, or insert a task with a key.
 
-A large request waits for its turn in the background (``LeaseRenewer.upload``), so small ones overtake it.
+Large requests are queued and sent in the background (``LeaseRenewer.upload``), so small requests can overtake them.
 """
 
 import asyncio
@@ -127,7 +128,7 @@ class Committer:
         running.add_done_callback(self._running.discard)
 
     def _schedule(self) -> None:
-        """Begin the next request, or set the timer for it. The end of each request calls this again."""
+        """Start sending the waiting commits, or set a timer if it is too early. Called again after each request."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -157,7 +158,7 @@ class Committer:
         if any(type(commit.operations) is not Target for commit in batch):
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
-        # Use getattr, because a handler may have returned objects of any type.
+        # The appends may come from the application's handler and are not validated yet, so they may lack ``id``.
         appended = {getattr(append, "id", "") for part in parts for append in part.appends}
         self._in_flight.append(appended)
         self._sent_s = self._clock.monotonic()
@@ -243,14 +244,15 @@ class Committer:
     ) -> None:
         """Retry a failed request, and report its outcome.
 
-        The first case that applies to the error decides:
+        The first case that applies decides what happens:
 
-        1. The outcome is unknown, or an earlier one was and the error is retryable: retry the request with the
-           same key, without a limit, because it may have been applied.
-        2. The request is merged: send each of its commits separately.
-        3. The error is retryable: retry the request; for a full queue only until ``full_queue_deadline_s``.
-        4. The request is too large: send it without its log lines, or else without the results of its deletes.
-        5. Otherwise report the error.
+        1. The request may have been applied, because one of its attempts had an unknown outcome. Retry it with the same
+           idempotency key, until it succeeds or fails with a permanent error.
+        2. The request combines several commits. Send each commit separately.
+        3. The error is temporary. Retry the request. If a queue is full, give up at ``full_queue_deadline_s``.
+        4. The request is too large. Send it without its log lines. If it has none, omit the results of the jobs that it
+           deletes.
+        5. In any other case, report the error.
         """
         # The idempotency key. Once an attempt has an unknown outcome, all further attempts reuse that attempt's key.
         key = ""
@@ -290,7 +292,8 @@ class Committer:
     ) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""
         arguments = {name: getattr(modification, name) for name in _FIELDS}
-        token = WAITS_FOR_CAPACITY.set(False)  # waiting for capacity would delay the other commits
+        # Make the client raise at once if the store is full, because waiting for space would delay other commits.
+        token = WAITS_FOR_CAPACITY.set(False)
         mode_token = UPLOAD_MODE.set(mode)
         try:
             await self._client.modify(**arguments, idempotency_key=key)
@@ -303,7 +306,7 @@ class Committer:
 
 
 def _is_mergeable(modification: Modification) -> bool:
-    # Use getattr, because a handler may have returned objects of any type.
+    # The inserts come from the application's handler and are not validated yet, so they may lack ``key``.
     has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)
     return not (has_keys or any(_unmergeable_fields(modification)))
 

@@ -80,11 +80,11 @@ class LoadedState(NamedTuple):
 
 
 async def load(primary: Primary, progress: StartProgress | None = None) -> LoadedState:
-    """Load the latest snapshot, yielding to the event loop between parts. Without one, return an empty state.
+    """Load the latest snapshot, or return an empty state if there is none. Yields to the event loop between rows.
 
     Raises:
         UnusableLogError: the snapshot is damaged, or was written by a newer version.
-        FAILURES, StartError: try again.
+        FAILURES, StartError: the database cannot be used at the moment; the caller should retry.
     """
     database = primary.database
     connection = await primary.connect()
@@ -117,7 +117,7 @@ async def load(primary: Primary, progress: StartProgress | None = None) -> Loade
 async def _parts(
     connection: Connection, schema: str, progress: StartProgress | None
 ) -> AsyncIterator[Any]:
-    """Yield the rows of the snapshot, a few for each statement."""
+    """Yield the rows of the latest snapshot, fetching ``_PARTS_PER_STATEMENT`` rows with each query."""
     sql = _LOAD.format(schema=schema)
     first = 0
     count = await connection.fetchval(_PART_COUNT.format(schema=schema))
@@ -160,7 +160,10 @@ class SnapshotWriter:
         self._log_bytes = 0
 
     def note_applied(self, seconds: float, entry_bytes: int, stored_bytes: int) -> None:
-        """Record the size of an entry, how long it took to apply, and ``Machine.stored_bytes`` before it."""
+        """Record an applied log entry, for deciding when the next snapshot is due.
+
+        ``seconds`` is how long applying it took. ``stored_bytes`` is ``Machine.stored_bytes`` before it was applied.
+        """
         self._replay_s += seconds
         self._log_bytes += entry_bytes
         self._peak_stored_bytes = max(self._peak_stored_bytes, stored_bytes)
@@ -182,7 +185,7 @@ class SnapshotWriter:
         self._task = asyncio.create_task(self._write(snapshot, machine.rules, position))
 
     def request(self) -> None:
-        """Make a snapshot due."""
+        """Ask for a snapshot, even if the log has not grown enough to need one."""
         self._is_requested = True
 
     async def latest_index(self) -> int:
@@ -262,8 +265,8 @@ class SnapshotWriter:
         if newest > min(position.log_index, max(self._latest_index, self._needed_index)):
             self._latest_index = newest
             return False
-        # Fail if the log no longer has this entry. Otherwise the snapshot would bring back commits that a failover has
-        # lost.
+        # Raise if a database failover has lost the log entry at ``position``. This node's state then includes lost
+        # commits, and a snapshot of it would bring them back.
         await connection.fetch(f"SELECT {schema}.check_node($1, $2)", *position)
         return True
 

@@ -1,4 +1,4 @@
-"""Read log entries that have left memory back from their segments, in a thread.
+"""Load log entries that were evicted from memory, by reading the log's segment files in a thread.
 
 The engine and replication ask ``MemoryLog`` for entries, and do not wait for entries that are only on disk. This module
 loads those entries, and wakes the engine when they are back in memory.

@@ -160,8 +160,8 @@ class RaftNode:
         self._set_up_snapshots(files, env)
 
     def _set_up_engine(self, files: NodeFiles, env: NodeEnvironment) -> None:
-        # The engine depends on the snapshot sender and the clock monitor, and both depend on the engine. To break the
-        # cycle, the sender calls the engine through methods of this class, and the monitor gets it afterwards.
+        # The engine, the snapshot sender and the clock monitor need each other, but the engine is created last. So the
+        # sender reaches the engine through methods of this class, and the monitor is given the engine later.
         self._runner = env.runner()
         wal = files.store.wal
         self._sender = SnapshotSender(
@@ -434,14 +434,15 @@ class RaftNode:
     # --- for the engine (EngineCallbacks) ------------------------------------------------------
 
     def applied(self) -> None:
-        """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
+        """Do the upkeep that follows applying log entries, such as moving values to disk and taking a snapshot."""
         self._wal.note_applied(self.applier.index)
         self._files.store.note_committed(self.engine.core.commit_index)
         self._spiller.consider()
         if self._wal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
             self._check_disk_space()
             self.statuses.tick()
-        if self.applier.index >= self._compactor.next_index:  # every few entries
+        # To save time, check only every few entries whether a snapshot is due.
+        if self.applier.index >= self._compactor.next_index:
             self._compactor.consider()
         if len(self.engine.members) > 1:  # ``_has_peers``, inlined for speed
             self.hash_check.applied()
@@ -615,7 +616,10 @@ class RaftNode:
                     self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
-        """Let the log record how far it is synced and committed, if nothing was written since the last ``_tick``."""
+        """If the log was idle since the last ``_tick``, add a record of how far it is synced and committed.
+
+        Without that record, recovery could mistake damage in the last entries for an interrupted write.
+        """
         store = self._files.store
         store.note_committed(self.engine.core.commit_index)
         if store.last_number == self._last_write_number:
@@ -660,13 +664,19 @@ class RaftNode:
         self.engine.fail(divergence_message(identity.node_id, divergence, path))
 
     def lost_commits(self, evidence: str) -> None:
-        """Stop, so that the leader cannot overwrite what may be the last copy of acknowledged writes. Blocks."""
+        """Stop this node, because it has committed entries that the leader lacks. Blocks.
+
+        This node may have the last copy of these entries. If it kept running, the leader would overwrite them.
+        """
         self.statuses.has_lost_commits = True
         path = self._mark_diverged(lost_commits_report(self.identity.node_id, evidence))
         self.engine.fail(f"{evidence}: the node stops, and {path} says what to do")
 
     def _mark_diverged(self, report: str) -> str:
-        """Write the report that makes the directory unusable, and return where the operator finds advice."""
+        """Write ``report`` into the data directory, which keeps the node from starting with that directory again.
+
+        Return the report's path, for the error message. If the write fails, return a pointer to the documentation.
+        """
         try:
             return str(self._files.data_dir.mark_unusable(report))
         except StorageError as error:

@@ -81,7 +81,8 @@ def failures(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) ->
         namespace, id_, version, key = target
         if id_:
             checker.check_doc(DOC_DEPEND, position, namespace, id_, version)
-        else:  # the part names a set
+        else:
+            # Without a doc id, the dependency is on the whole doc set.
             checker.check_set(DOC_DEPEND, position, namespace, key, version)
     for position, lease in enumerate(leases):
         namespace, key, version = lease[:3]
@@ -118,7 +119,10 @@ class _PartChecker:
         self._check_version(part, position, doc_set, id_, version)
 
     def check_set(self, part: str, position: int, namespace: str, key: str, version: int) -> None:
-        """Check that a set exists at a version and, except for a depend, that no other claimant holds it."""
+        """Check that a doc set exists and has this version.
+
+        Also check that no other claimant holds the set, unless ``part`` is ``DOC_DEPEND``, which writes nothing.
+        """
         doc_set = self._store.set_of(namespace, key)
         if doc_set is None:
             self._fail(part, position, (namespace, key), "", MISSING)
@@ -149,14 +153,14 @@ class _PartChecker:
 
 
 def claimed_failure(part: str, position: int, doc_set: DocSet, id_: str) -> FailedDoc:
-    """Return the failure for a part whose set another claimant holds."""
+    """Return the error for a part of a request that fails because another claimant holds its doc set."""
     version, claimant, at, _ = doc_set.lock
     namespace = doc_set.namespace.name
     return FailedDoc(part, position, id_, CLAIMED, version, claimant, at, namespace, doc_set.key)
 
 
 def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Plan:
-    """Calculate the effect of parts that have passed ``failures``, without changing anything."""
+    """Calculate the effect of a modification without applying it. ``failures`` must have found no errors in it."""
     inserts, changes, deletes, _, leases = parts
     writes = _SetWrites(store, claimant, now_ms)
     inserted = []

@@ -7,8 +7,9 @@ a fingerprint, which is a hash of the request. A later request with that key is 
   caller still holds.
 - If it has another fingerprint, it is refused.
 
-Stored outcomes lack error texts, because tracebacks would fill the table. A replay takes them from the request, or else
-from the tasks that have not changed since. ``tables/idempotency`` describes the keys.
+Error texts are not stored with an outcome, because tracebacks would fill the table. A replay copies each text from the
+retried request. If the request has no text, the replay copies it from the task, unless the task has changed since.
+``tables/idempotency`` describes the keys.
 """
 
 from collections.abc import Callable, Sequence
@@ -60,11 +61,11 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
 
 
 def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -> Outcome:
-    """Return the stored outcome for a retry, and a refusal for any other request."""
+    """Handle a request whose idempotency key is in use: replay the outcome, or refuse if the request differs."""
     if record.fingerprint_and_token[:FINGERPRINT_BYTES] != op.header_of(operation).fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
-    # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
-    # client has come back and gets the tasks now, so they must not be released any more.
+    # Mark a claim as retried, because its client gets the tasks now. Without the mark, ``leases.withdraw`` could
+    # release these tasks on the grounds that the client's first connection has closed.
     if record.outcome_kind == CLAIMED:
         state.keys.mark_replayed(key)
     outcome = record.outcome()
@@ -76,7 +77,8 @@ def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -
 
 
 def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome:
-    if isinstance(outcome, Settled):  # TaskQ's responses have no error text
+    # ``Settled`` answers a request of the TaskQ protocol. Its responses show no error text, so none is restored.
+    if isinstance(outcome, Settled):
         return Settled(outcome.row._replace(err=""))
     if isinstance(outcome, Renewed):
         return outcome._replace(renewed=_with_errors(state, outcome.renewed, ()))

@@ -1,8 +1,8 @@
-"""Estimate the memory that the state takes beyond its values and ``TASK_BYTES`` for each task.
+"""Estimate the memory overhead of the state: what it takes besides the values and a fixed ``TASK_BYTES`` per task.
 
-A task that has run, or has a key, an error or a group of its own, needs further objects and index entries. Only the
-node's admission control uses the estimate, so it is in no snapshot or hash. ``scripts/bench memory`` measures each
-size.
+A task needs further objects and index entries if, for example, it has run, or has a key or an error. The node uses the
+estimate only to decide whether to accept new work, so snapshots and state hashes do not include it.
+``scripts/bench memory`` measures the sizes below.
 """
 
 from typing import Final

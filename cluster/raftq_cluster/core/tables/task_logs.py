@@ -1,15 +1,19 @@
-"""The logs that a task owns: its journal, its inbox and its stream. They are charged, moved and deleted with the task.
+"""The logs that a task owns: its journal, its inbox and its stream.
+
+The logs count toward the task's size, and are moved and deleted with the task.
 
 A log has the records with the positions ``start <= position < end``. Records are added at the end and trimmed at the
 start, so a position is never used twice. ``core.log_records`` has their format.
 
-New records collect in the log's *tail*. At ``SEAL_BYTES``, and when the task ends, the tail becomes an immutable
-*chunk*, which the backend may move to disk like a task's value. A typical record is too small to be worth that on its
-own. The boundaries of chunks are replicated state, but each node decides which chunks are on disk, so the state machine
-never reads a chunk. Hence a trim frees a chunk only with its last record.
+A typical record is too small to be worth moving to disk alone. So new records collect in the log's *tail*. When the
+tail reaches ``SEAL_BYTES``, or the task ends, the tail becomes an immutable *chunk*, which the backend may move to
+disk.
 
-Only the functions in ``transitions/owned_logs`` may change these objects, because they also count the bytes and copy
-for snapshots.
+All nodes have the same chunks, but each node decides which of them are on disk. So the state machine never reads a
+chunk, and cannot split one. A chunk is freed only when all of its records have been trimmed.
+
+Only the functions in ``transitions/owned_logs`` may change these objects, because those functions also update the byte
+counts and save copies for a running snapshot.
 """
 
 from bisect import bisect_right
@@ -27,7 +31,8 @@ MAX_STATUS_BYTES: Final = 32 * 1024
 STREAM_KEEP_MS: Final = 300_000
 
 _NAME_BYTES: Final = 60  # the memory of a string without its characters
-_MAX_DIGITS: Final = 20  # the maximum length of the position in a chunk's id
+# A chunk's id ends with the chunk's position in the log. An id whose position has more digits than this is invalid.
+_MAX_DIGITS: Final = 20
 _by_start: Final = attrgetter("start")
 
 
@@ -59,7 +64,7 @@ def task_id_of(id_: str) -> str:
 
 
 def describe_value(id_: str) -> str:
-    """Name the value of a task or chunk in a message, as in "the journal of task t1"."""
+    """Describe the value with this task id or chunk id for an error message, as in "the journal of task t1"."""
     task_id, _, place = id_.partition(" ")
     return f"the {place.partition(' ')[0] or 'value'} of task {task_id}"
 
@@ -160,12 +165,14 @@ class TaskLogs:
         self.stream = _NO_STREAM
         self.attempt_start = 0  # the stream position at which the current attempt's output begins
         self.stream_bytes = 0
-        self.status = b""  # JSON that the holder has set; b"" if there is none
-        self.cancel_end = 0  # the position after the last cancellation in the inbox
+        # The task's status as JSON, set by the worker that holds the task; b"" if there is none.
+        self.status = b""
+        # The inbox position just after the latest cancellation message; 0 if there has been none.
+        self.cancel_end = 0
         # Which signal names the workflow accepts, as set by its last journal append. None accepts all.
         self.only_signals: tuple[str, ...] | None = None
-        # The total size of the logs, the status and the signal filter, and the part of it that is on disk. With these
-        # totals, moving a task need not visit its chunks.
+        # ``size_bytes`` is the total size of the logs, the status and ``only_signals``. ``stored_bytes`` is how much of
+        # that is on disk. Both are kept up to date, so that moving a task need not add up its chunks.
         self.size_bytes = self.stored_bytes = 0
 
     def log(self, name: str) -> Log:
@@ -228,9 +235,9 @@ class TaskLogs:
         return chunk
 
     def start_of_newest(self, min_bytes: int) -> int:
-        """Return the latest chunk boundary at which a trim leaves at least ``min_bytes`` of the stream.
+        """Return the position up to which the stream can be trimmed while its newest ``min_bytes`` are kept.
 
-        For a shorter stream, return its start.
+        The position is a chunk boundary. If the stream is shorter than ``min_bytes``, return the start of the stream.
         """
         size_bytes = self.stream_bytes
         for chunk in self.stream.chunks:

@@ -1,4 +1,7 @@
-"""Report claims, attempts and ends to the job history, which is outside the state; see ``tables/history``."""
+"""Report to the job history when a job is claimed, finishes an attempt, or ends.
+
+The history is not part of the replicated state; see ``tables/history``.
+"""
 
 import re
 from typing import Final

@@ -42,7 +42,8 @@ _HTTP2: Final = b"PRI * HTTP/2"  # the first bytes of every HTTP/2 connection
 IDLE: Final = 0  # between requests
 RECEIVING: Final = 1  # part of the request line and headers has arrived
 BUSY: Final = 2  # a request is being handled
-REFUSED: Final = 3  # the error is sent; waiting for the client to close
+# The node has refused the connection with an error response, and waits for the client to close it.
+REFUSED: Final = 3
 
 
 class Connection(web.RequestHandler):
@@ -135,7 +136,8 @@ class Connection(web.RequestHandler):
             transport.abort()
             return
         transport.write(self._responses.final_response(refusal_of(refused)))
-        if not transport.can_write_eof():  # TLS cannot close only one direction
+        # A TLS connection cannot be half-closed, so close it completely.
+        if not transport.can_write_eof():
             transport.close()
             return
         try:
@@ -146,7 +148,8 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Release the connection's slot and memory reservations. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
-        # Break the reference cycle between the body and this connection; see ``process_memory``.
+        # The body and this connection refer to each other. Break that cycle, because a node with a large state runs no
+        # full garbage collections (see ``process_memory``).
         self._body = None
         self.body_memory.release()
         self.response_memory.release()
@@ -176,7 +179,8 @@ class Connection(web.RequestHandler):
         self.connection_lost(None)
         try:
             successor = http2()
-        except ImportError:  # h2 is not installed; gRPC clients reconnect with backoff
+        except ImportError:
+            # The package h2 is not installed. Send an error that says how to install it, and close the connection.
             missing = Refusal("bad_request", "for gRPC, this node needs pip install 'raftq[grpc]'")
             transport.write(self._responses.final_response(missing))
             transport.close()
@@ -283,7 +287,8 @@ class Connection(web.RequestHandler):
         del request, status, message
         self.request_ended()
         if isinstance(exc, ConnectionError):
-            raise exc  # aiohttp then only closes the connection
+            # The client is gone. Re-raise, so that aiohttp closes the connection without sending a response.
+            raise exc
         response = self._responses.problem(_refusal_for_error(exc))
         response.force_close()
         return response

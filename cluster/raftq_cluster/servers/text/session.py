@@ -107,9 +107,11 @@ class Session:
         if token_session is not None and token_session.generation != self._authenticator.generation:
             refreshed = self._authenticator.refresh(token_session)
             if refreshed is not None and self._assign_tenant(refreshed.service.tenant) is not None:
-                refreshed = None  # the token was renamed, and its new name has too many connections
+                # The token now belongs to a tenant that has too many connections, so treat the client as anonymous.
+                refreshed = None
             self._switch_token_session(refreshed)
-        # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
+        # An ``auth`` request changes the permissions, so ``Batch.add`` ends the batch there. Use one iterator for all
+        # batches, so that the next batch continues after that request.
         pending = iter(requests)
         while True:
             batch = Batch(self._service, self.ack_ending)
@@ -187,7 +189,7 @@ class Session:
         return task
 
     def drop_uploads(self) -> None:
-        """Stop replicating large requests, and answer them with an error."""
+        """Cancel the large requests that are still being replicated, so that they are answered with an error."""
         self._drops_uploads = True
         for task in self._large_queries:
             task.cancel()
@@ -228,7 +230,7 @@ class Session:
         waiting.cancel = self._service.claim(wait.claim, wait.wait_ms, on_done)
 
     def _start_long_poll(self, query: Query) -> None:
-        """Start a query that waits.
+        """Start a long poll, which is a query that waits for a change.
 
         It does not count against ``MAX_CONCURRENT_QUERIES``, so it blocks no other query.
         """

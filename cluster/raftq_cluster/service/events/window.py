@@ -3,9 +3,9 @@
 A cursor is a position between two events: ``(log index, number of that entry's events before the position)``. All
 nodes number events in the same way, so a reader can continue at another node.
 
-On a node with tokens, a busy team must not evict the events of the others. So a log entry is split into runs of events
-of one prefix, and a full window keeps the events of the prefixes that use little space. How far back a reader can go
-therefore depends on the prefixes that it may read.
+On a node with access tokens, a busy team must not evict the events of other teams. Teams are told apart by the prefix
+of their queue names. So the events of different prefixes are stored separately, and a full window keeps the events of
+the prefixes that use little space. How far back a reader can go therefore depends on the prefixes that it may read.
 """
 
 from bisect import bisect_left, bisect_right
@@ -71,7 +71,10 @@ class Entry(NamedTuple):
     prefixes: _Prefixes
 
     def events(self) -> list[tuple[int, Event]]:
-        """Return each event with its number, from 1. ``(log_index, number)`` is the cursor after it."""
+        """Return each event with its number in the log entry, counted from 1.
+
+        ``(log_index, number)`` is the cursor just after that event.
+        """
         events = _decode(self.data)
         return list(enumerate(events, self.event_count - len(events) + 1))
 
@@ -107,7 +110,10 @@ class EventWindow:
         return max(self._entries[-1][:2], self.since) if self._entries else self.since
 
     def start_for(self, grants: Grants | None) -> tuple[Cursor, int]:
-        """Return the cursor after which the window has all events that these grants can read, and its log time."""
+        """Return the cursor and the log time from which the window is complete for a reader with these grants.
+
+        After that cursor, no event that the reader may see has been dropped.
+        """
         if grants is None or not self.has_quotas:
             return self.since, self.since_ms
         # Use ``overlaps`` instead of an exact comparison. An event about a change of settings names a queue pattern, so
@@ -132,7 +138,10 @@ class EventWindow:
         self.since, self.since_ms = self._floor
 
     def add(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
-        """Append an entry's events, given as plain tuples. The searches rely on ascending indexes and times."""
+        """Append the events of a log entry, given as plain tuples.
+
+        Call this in log order, because lookups use binary search on ``index`` and ``now_ms``.
+        """
         count = 0
         by_prefix = self._bytes_by_prefix
         for prefixes, run in _runs_of(events) if self.has_quotas else [(_NO_PREFIXES, events)]:

@@ -37,7 +37,8 @@ MAX_QUEUES: Final = 100_000  # the most queues that a path may select
 MAX_PAGES: Final = 20  # the most pages of tasks that one request reads
 # Once the values in a reply reach this size, no further page of tasks is read.
 _ENOUGH_BYTES: Final = 2**20
-_MAX_FAILURES: Final = 1_000  # the most distinct errors that the verb ``failures`` returns
+# The ``limit`` of the ``failures`` request with which a listing finds the queues that have failed tasks.
+_MAX_FAILURES: Final = 1_000
 
 ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running", "suspended")
 _ALL_STATES: Final[States] = (*ACTIVE, "failed", "finished", "cancelled")
@@ -92,7 +93,7 @@ def has_fields(task: wire.Task, selection: api.JobFilter) -> bool:
 
 
 def filter_of(document: wire.TaskFilter, text: str | UnsetType = UNSET) -> TaskFilter:
-    """Return a request's filter for a listing."""
+    """Convert a request's filter fields and search text to the backend's ``TaskFilter``."""
     return TaskFilter(**document.filters(), text=text or "")
 
 
@@ -178,12 +179,15 @@ class Listing:
                 return [task for task in page.tasks if task.state in scan.states], page.next or ""
 
     async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
-        """Return the scans in order. Skip a queue if its counts show that it has no task in the wanted states."""
+        """Return the queues to scan in each pass, in order, each with the job states to look for.
+
+        Skip a queue if its counts show that it has no task in these states.
+        """
         queues = await self._queues()
         # Look up which queues have failed tasks, because a dead-letter queue can have any name.
         with_failures: set[str] = set()
         if any("failed" in states for states in passes):
-            # A queue name with "*" may not be a valid path. In that case, ask for the failures of all queues.
+            # If the queue's name contains "*", it might be refused as a path, so ask for the failures of all queues.
             name = self._selection.queue
             path = self._selection.path or (UNSET if name and "*" in name else name)
             request = FailuresRequest(path=path, limit=_MAX_FAILURES)

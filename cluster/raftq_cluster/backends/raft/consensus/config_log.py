@@ -1,7 +1,8 @@
 """Track the current member list and log format while entries are appended and truncated.
 
-The last member list in the log is the current one, committed or not (Raft thesis 4.1). Appends and truncations pass
-through this module, and ``reset`` follows a snapshot. ``configuration`` has the rules for changes.
+The last member list in the log is the current one, committed or not (Raft thesis 4.1). So all appends and truncations
+must pass through this module, and ``reset`` must be called after a snapshot is installed. The module ``configuration``
+decides which membership changes are allowed.
 """
 
 from collections.abc import Callable

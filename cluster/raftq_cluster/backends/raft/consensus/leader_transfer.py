@@ -12,7 +12,7 @@ from raftq_cluster.backends.raft.consensus.environment import always_eligible
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
-# A transfer is aborted if it has not succeeded after this long, plus the allowance for slow disks.
+# A leadership transfer is aborted if it takes longer than this. ``advance`` adds ``allowance_s`` for slow disks.
 TRANSFER_S: Final = 1.0
 # An automatic transfer only picks a voter that lags by at most this many entries (a fraction of a second on a busy
 # leader). A transfer to a voter that is further behind would probably time out, and writes are blocked during each
@@ -74,7 +74,8 @@ class LeaderTransfer:
         if not consensus.is_leader or self._monotonic() > deadline_s:
             self.transferee = ""
             return
-        # Do not wait for this node's own disk, because a stalled disk may be the reason for the transfer.
+        # Require only that the transferee has the whole log, not that this node has synced it. A stalled disk on this
+        # node may be the very reason for the transfer.
         is_ready = consensus.match_index(self.transferee) == self._log.memory.last_index
         if is_ready and not self._is_timeout_now_sent:
             self._is_timeout_now_sent = self._send(self.transferee, TimeoutNow(consensus.term))

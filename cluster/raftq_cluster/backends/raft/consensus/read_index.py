@@ -65,7 +65,8 @@ class ReadIndex:
         self._last_number = 0  # the number of this node's last request
         self._asked_s = 0.0  # when a request was last sent to a leader
         # Leader state.
-        self.round = 0  # the last round begun in this leadership
+        # The number of the latest confirmation round. It restarts at 0 each time this node loses the leadership.
+        self.round = 0
         # The requests that the next confirmation round will cover.
         self._requests: list[_ReadRequest] = []
         # The rounds that a majority has not acknowledged yet, oldest first.
@@ -97,7 +98,10 @@ class ReadIndex:
             self._requests.append(_ReadRequest(peer, request.number))
 
     def begin_round(self, commit: int) -> None:
-        """Begin a round for all new reads and requests. ``commit`` must include this leader's no-op entry."""
+        """Begin a round of confirming this node's leadership, for all new reads and requests.
+
+        ``commit`` is the commit index. It must have reached the no-op entry that began this leader's term.
+        """
         self._requeue_unconfirmed()
         if not (self._new_reads or self._requests):
             return
@@ -176,7 +180,8 @@ class ReadIndex:
     def on_response(self, number: int, index: int) -> None:
         """Let the reads of all requests up to ``number`` proceed once ``index`` is applied."""
         if number > self._last_number:
-            return  # the reply is for an earlier process of this node
+            # Ignore a reply to a request that this node sent before it restarted.
+            return
         while self._asked and self._asked[0].number <= number:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
 

@@ -113,7 +113,8 @@ class ClusterAdmin:
         while True:
             await asyncio.sleep(_REMOVAL_POLL_S)
             for peer in others:
-                with suppress(RpcError, StartError):  # no response, or an unreadable member list
+                # Skip a peer that does not respond, or whose member list cannot be read.
+                with suppress(RpcError, StartError):
                     response = await self._request(peer, IdentifyRequest())
                     if is_removed(response, self._identity, engine.config_index):
                         return
@@ -134,7 +135,8 @@ class ClusterAdmin:
                     " if it was removed, it needs a new data directory",
                 )
             return response.node_id
-        # ``response.initial`` is set if the node was started with ``--initial-cluster``.
+        # The new node must be waiting to join. Refuse a node that was started with ``--initial-cluster``
+        # (``response.initial``), because that node is forming a cluster of its own.
         if not isinstance(response, UnformedNode) or response.initial:
             raise RpcError("change_refused", f"the node at {peer} was not started with --join")
         learner = Member(
@@ -199,7 +201,7 @@ class ClusterAdmin:
         if not (member.voter or member.is_joining):
             await self._membership.request_change("promote", replacement)
         if not await self._wait_until(lambda: self._is_voter(replacement), REPLACE_S):
-            # The voter limit may have been reached while this call waited.
+            # If the cluster has reached its voter limit meanwhile, report that, because a retry would not help.
             self._check_voter_limit(replacement, change.id)
             raise RpcError(
                 "unavailable",

@@ -48,7 +48,7 @@ _END_MAGIC: Final = b"RAFTQEND"
 
 @dataclass(frozen=True, slots=True, order=True)
 class SnapshotInfo:
-    """The last log entry that a snapshot covers. Infos can be compared."""
+    """Identifies a snapshot by the last log entry that it covers. Instances sort from oldest to newest."""
 
     index: int
     term: int
@@ -136,14 +136,14 @@ class SnapshotWriter:
         self.publish()
 
     def seal(self) -> None:
-        """Write the trailer, which is the first half of ``finish``."""
+        """Write the trailer. Calling this and then ``publish`` is the same as calling ``finish``."""
         trailer = _pack_trailer(
             self._chunk_count, self._offset, self.value_bytes, self._digest.digest()
         )
         self._file.write(_FRAME.pack(0, 0) + trailer, self._offset)
 
     def publish(self) -> None:
-        """Sync the file and rename it, which is the second half of ``finish``."""
+        """Sync the file and rename it to its final name. Call ``seal`` first."""
         publish(self._files, self._file, self._directory / _file_name(self.info))
 
     def abort(self) -> None:
@@ -185,7 +185,10 @@ class SnapshotReader:
         return header
 
     def _read_trailer(self) -> tuple[int, int, int, bytes]:
-        """Check the trailer, and return the chunk count, the offset after the last chunk, value bytes and digest."""
+        """Check the trailer, and return its fields.
+
+        They are the chunk count, the offset after the last chunk, the size of the referenced values, and the digest.
+        """
         data = self._file.read(_TRAILER.size + _CRC.size, max(self._trailer_offset, 0))
         trailer = data[: _TRAILER.size]
         if data[_TRAILER.size :] != _CRC.pack(zlib.crc32(trailer)):
@@ -233,7 +236,8 @@ class SnapshotReader:
         if start + size > self._frames_end:
             raise self._corrupt_error(offset, reason)
         chunk = self._file.read(size, start)
-        if not chunk or zlib.crc32(chunk) != crc:  # no empty chunk is ever written
+        # An empty chunk means damage too, because the writer never writes one.
+        if not chunk or zlib.crc32(chunk) != crc:
             raise self._corrupt_error(offset, reason)
         return chunk
 

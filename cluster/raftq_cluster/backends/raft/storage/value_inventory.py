@@ -1,9 +1,11 @@
 """Decide which value files can be deleted, and which are worth emptying. No I/O.
 
-There are no reference counts. Each snapshot adds up the bytes that it references in each file. A file is *garbage* once
-a durable snapshot that began after the file was complete does not reference it: no task can refer to it again, and no
-restart needs it. Readers that may still have older references take a *hold*, which postpones the deletion of the files
-that were in use when it was taken.
+There are no reference counts. Each snapshot adds up the bytes that it references in each file. A file is *garbage* if a
+durable snapshot does not reference it, provided that the file was fully written before that snapshot began. No task can
+refer to such a file again, and no restart needs it.
+
+A reader may still have references from before the snapshot. So it takes a *hold*: the files in use at that moment are
+not deleted until the hold is released.
 """
 
 import sys
@@ -47,7 +49,7 @@ class Usage:
 
 
 class ValueInventory:
-    """The complete value files of a node. Use it from one thread at a time."""
+    """Tracks a node's fully written value files, and which of them can be deleted. Not thread-safe."""
 
     def __init__(self) -> None:
         self._sizes: dict[int, int] = {}  # file number -> size, excluding garbage files
@@ -86,7 +88,10 @@ class ValueInventory:
         return Usage(index, self._sizes)
 
     def note_durable(self, index: int) -> None:
-        """Record that a snapshot of entry ``index`` is on disk. A restart loads it, even if it is not installed."""
+        """Record that a snapshot of entry ``index`` is on disk, so that the value files it may need are kept.
+
+        This includes a received snapshot that the node has not loaded yet, because a restart would load it.
+        """
         self._newest_index = max(self._newest_index, index)
 
     def end_snapshot(self, usage: Usage) -> None:
@@ -151,7 +156,7 @@ class ValueInventory:
         return [] if index < self._newest_index else list(self._sizes)
 
     def note_cleared(self, numbers: list[int]) -> None:
-        """Record that these files are empty, although tasks still refer to them."""
+        """Record that these value files were truncated to 0 bytes to make space. Tasks may still refer to them."""
         for number in self._sizes.keys() & numbers:
             self.total_bytes -= self._sizes[number]
             self._sizes[number] = 0

@@ -24,7 +24,7 @@ _log: Final = logging.getLogger(__name__)
 
 # ``read_cached`` runs on the event loop, so one call reads at most this much (about a millisecond).
 MAX_CACHED_BYTES: Final = 1 << 20
-# Without a free file descriptor, a read is tried this often, with this delay.
+# If the process has run out of file descriptors, a read is tried this many times, ``DESCRIPTOR_RETRY_S`` apart.
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
 RETRY_TICKS: Final = 10
@@ -39,7 +39,10 @@ async def _no_peers(_references: Sequence[Reference]) -> Loaded:
 
 
 class ValueReader(ValueSource):
-    """Reads the values of the state that ``machine`` returns. ``fetch`` gets values from other members."""
+    """Reads task values from this node's value files, and repairs damaged values.
+
+    ``machine`` returns the current state machine. ``fetch`` gets intact copies of values from other members.
+    """
 
     def __init__(
         self,
@@ -153,7 +156,8 @@ class ValueReader(ValueSource):
             return intact
         try:
             await self._in_thread(lambda: self._files.restore(intact.items()))
-        except StorageError as error:  # the values are still good for this reader
+        except StorageError as error:
+            # The file could not be repaired, but the fetched values are correct, so return them anyway.
             _log.error("repaired values cannot be written: %s", error)
             return intact
         for id_, stored in broken:
