@@ -32,6 +32,7 @@ async def encode_without_blocking(encode: Callable[[object], T], result: object)
 
 
 def _is_large(result: object) -> bool:
-    with suppress(Exception):  # the result's own code may raise; encoding will report that
+    # Inspecting the result can run user code that raises. Ignore that here, because encoding reports the error.
+    with suppress(Exception):
         return has_more_parts(result, MAX_PARTS_ON_LOOP)
     return False

@@ -1,8 +1,10 @@
-"""What a run has changed about its job so far. ``CurrentJob`` is the public view of this state.
+"""Track what a running job function has changed so far. ``CurrentJob`` is the public view of this state.
 
-A run changes its job in two ways. Header fields, such as the progress, are written while the function
-runs. Follow-ups and other changes are only collected, and become part of the final commit, which finishes the job.
-``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
+- Header fields, such as the progress, are written while the function runs.
+- Follow-up jobs and other changes are only collected. They become part of the final commit, which finishes the job.
+
+The final commit must fit into one request. ``FinalCommitSize`` checks this each time a change is added, so that the
+function gets the error while it can still react.
 """
 
 import logging
@@ -175,7 +177,8 @@ class RunState:
         such a follow-up in the commit that ends the job.
         """
         keep_ms = self.task.keep_ms or spec_of(self._function).config.keep_ms or 0
-        return keep_ms > 1  # a node stores ``keep=0`` as 1 ms
+        # A node stores ``keep=0`` as 1 ms, so only a larger value means that the finished job is kept.
+        return keep_ms > 1
 
     def _drop_duplicate(self, job: Job[Any], insert: Insert) -> None:
         """Drop a follow-up that duplicates the running job, and point its handle ``job`` at the running job.
@@ -209,7 +212,7 @@ class RunState:
         )
 
     def add_modification(self, modification: Modification) -> None:
-        """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""
+        """Add a modification to the commit that finishes the job. Raise ``Reject`` if that commit gets too large."""
         modification = with_lists(modification)
         self._add_to_size(modification)
         self._modifications.append(modification)

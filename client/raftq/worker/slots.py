@@ -1,7 +1,8 @@
-"""Keep a worker's runs, one for each claimed task (see ``execution``), and let ``concurrency`` of them run at once.
+"""Track a worker's claimed tasks, and let at most ``concurrency`` of them run at once.
 
-The worker claims the next task while it still commits the last result. So a run may have to wait for another's slot.
-The runs of a batch share one slot.
+Each claimed task has a *run* (see ``execution``), which needs one of ``concurrency`` *slots* to start. The runs of a
+batch share one slot. A run may have to wait for a slot, because the worker claims the next task while it is still
+committing the previous result.
 """
 
 import asyncio

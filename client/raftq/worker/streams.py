@@ -146,13 +146,16 @@ class StreamWriter:
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
 
     def last_part(self, chunks: Sequence[Raw]) -> Emit:
-        """Return an ``Emit`` that stores ``chunks`` in the claim's final commit. Flush all outputs first."""
+        """Return an ``Emit`` that stores ``chunks`` in the claim's final commit.
+
+        The caller must have flushed all outputs before.
+        """
         return Emit(self._task.id, self._task.claims, self._offset, chunks)
 
     async def write_with(
         self, chunks: Sequence[Raw], commit: Callable[[Emit], Awaitable[Exception | None]]
     ) -> Exception | None:
-        """Store chunks in the caller's transaction, between two batches.
+        """Wait until no batch is in flight, then store ``chunks`` as part of the caller's own transaction.
 
         ``commit`` sends the transaction with the given ``Emit``, and returns its error or None.
         """
@@ -200,8 +203,8 @@ class StreamWriter:
         if self._pause is not None:
             self._pause.cancel()
         self._pause = None
-        # Clear ``_is_busy`` before taking the batch, so that a thread whose chunk misses the batch schedules this
-        # method again.
+        # Clear ``_is_busy`` before taking the batch. A thread that adds a chunk too late for this batch then sees the
+        # cleared flag, and schedules this method again.
         self._is_busy = False
         if batch := self._take_batch():
             self._is_sending = self._is_busy = True

@@ -1,4 +1,7 @@
-"""The commits that end a claim of a workflow: it sleeps, waits for other code, ends, or restarts. Pure."""
+"""Build the commit with which a worker gives up its claim on a workflow. Pure.
+
+The commit makes the workflow sleep, wait for a worker with compatible code, end, or restart.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -31,7 +34,8 @@ from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting
 from raftq.workflows.machine import WorkflowMachine
 
-REFUSAL_PAUSE_MS: Final = 5_000  # the delay before refused children are inserted again
+# If the cluster refuses to enqueue a workflow's children, the workflow tries again after this delay.
+REFUSAL_PAUSE_MS: Final = 5_000
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # even a workflow without a timer wakes after this time
 # How long a deadlocked workflow sleeps. It is then replayed, in case its code has changed or a lock was released.
 DEADLOCK_PAUSE_MS: Final = 60_000
@@ -66,7 +70,11 @@ class Endings:
         """The progress to store, as JSON. None until it first differs from the progress of the claimed task."""
 
     def sleep(self, machine: WorkflowMachine, now_ms: int, refusal: str) -> Completion:
-        """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
+        """Return the commit that releases the workflow's task until its next timer or retry.
+
+        If the cluster has refused to enqueue the workflow's children, ``refusal`` is the reason. The workflow then
+        wakes within ``REFUSAL_PAUSE_MS`` to try again.
+        """
         waits = status.waits_of(machine, now_ms, is_held=False)
         latest = now_ms + MAX_SLEEP_MS
         if refusal:
@@ -102,7 +110,8 @@ class Endings:
         if self.progress is None:
             return header
         header = self._task.job_header if header is None else header
-        # Leave out a large progress, so that even a full store accepts the cancellation.
+        # When cancelling, do not add a large progress value to the header, because a full store could then refuse the
+        # cancellation.
         if change.cancel and len(self.progress) > MAX_PROGRESS_BYTES:
             return header
         return status.with_progress(header, self.progress)

@@ -1,4 +1,7 @@
-"""``AsyncFlow``, the first argument of an ``async def`` workflow. It turns the body's calls into commands. Pure."""
+"""``AsyncFlow``, the first argument of an ``async def`` workflow. Pure.
+
+It turns calls such as ``flow.step`` and ``flow.sleep`` into commands, which the worker then carries out.
+"""
 
 import asyncio
 import logging
@@ -146,7 +149,7 @@ class BaseFlow:
                 could not be stored.
             MisuseError: ``undo`` is a workflow or a batch job.
         """
-        # Check the undo now. When it is needed, the step has already run, and an error would come too late.
+        # Validate ``undo`` now. By the time it is called, its step has already run, and an error would come too late.
         if undo is not None:
             advice = "an undo is a step, so pass a function that enqueues it"
             values.codec_of(_check_step(undo, spec_of(self._workflow).config.pool, advice))
@@ -167,8 +170,9 @@ class BaseFlow:
     def id(self) -> str:
         """The id of the workflow. A restart keeps it.
 
-        A fork has its own id from its first new step on. Before that step, this is the id of the original workflow,
-        which the reused steps have seen. For a link that should survive a fork, use :attr:`key`.
+        While a fork replays the steps that it reuses, this is the id of the original workflow, because those steps ran
+        with that id. From the fork's first new step on, this is the fork's own id. If you need an identifier that
+        survives a fork, use :attr:`key`.
         """
         return self._machine.id
 
@@ -186,7 +190,7 @@ class BaseFlow:
     def log(self) -> "logging.LoggerAdapter[logging.Logger]":
         """The logger of the workflow's module, but silent during replay.
 
-        Like a step, a line is repeated if the worker dies before the next journal entry is stored.
+        A line can still be logged twice, if the worker dies before the next journal entry is stored.
         """
         return _ReplaySilentLogger(self._workflow.function.__module__, self._machine)
 
@@ -217,11 +221,11 @@ class BaseFlow:
         self._machine.progress = text
 
     def emit(self, chunk: object) -> None:
-        """Append a JSON value to the workflow's output, which ``handle.stream()`` reads. Its event has no ``step``.
+        """Append a JSON value to the workflow's output, which ``handle.stream()`` reads.
 
-        The chunk is stored exactly once, with the next journal entry: before the steps that follow it begin. It is no
-        step, so you can add and change these calls while workflows are in progress. A fork has a stream of its own,
-        in which the body's chunks begin again from the first.
+        The chunk is stored exactly once, with the next journal entry, and so before any later step begins. An ``emit``
+        is not a step. So its stream event has no ``step``, and you can add and change these calls while workflows are
+        in progress. A fork has its own stream, which repeats the body's chunks from the first one.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -249,7 +253,9 @@ class BaseFlow:
         return datetime.fromtimestamp(self._machine.loop.time(), UTC)
 
     def patched(self, name: str) -> bool:
-        """Return False if the workflow passed this place before the code had this call, and otherwise True.
+        """Return whether to take the new path of the code change called ``name``.
+
+        The result is False if the workflow passed this place before the code had this call, and otherwise True.
 
         It also returns True if the journal matches only the new path, because an earlier release made the change
         without calling ``patched``.
@@ -260,23 +266,28 @@ class BaseFlow:
         return self._machine.patched(name)
 
     def retire_patch(self, name: str) -> None:
-        """Take the place of :meth:`patched` in code that has only the new path.
+        """Call this in place of :meth:`patched` once you have deleted the old code path.
 
-        This code cannot continue workflows on the old path. You can delete the call when no unfinished workflow has
-        called ``patched(name)``. ``raftq check --against`` tells you when each of the two changes is safe.
+        The code can then no longer continue workflows that took the old path. You can delete this call too when no
+        unfinished workflow has called ``patched(name)``. ``raftq check --against`` tells you when it is safe to delete
+        the old path, and when to delete this call.
         """
         self._machine.retire_patch(name)
 
     def is_long(self) -> bool:
-        """Return whether the journal has 500 entries or 16 MiB. Each wake-up replays it, so call :meth:`restart`."""
+        """Return whether the journal has reached 500 entries or 16 MiB.
+
+        If it has, call :meth:`restart`, because the whole journal is replayed each time the workflow wakes up.
+        """
         machine = self._machine
         return machine.entry_count >= LONG_ENTRIES or machine.payload_bytes >= LONG_BYTES
 
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End the body, and begin it again with these arguments and an empty journal.
 
-        The id stays, and so do unread signals and the ids of the last 1,000 that were read, with the newest 256 KiB of
-        their replies. Undos are dropped, and updates that the body has received and not answered stay unanswered.
+        The workflow keeps its id and its unread signals. It also remembers the ids of the last 1,000 signals that it
+        has read, and the newest 256 KiB of its replies to them. Registered undos are dropped. An update that the body
+        has received but not answered stays unanswered.
 
         The body's other tasks and its timers are cancelled. Steps and children that it has not awaited run to their end
         first, and no signal is read meanwhile. Start work that may take long with ``enqueue``.
@@ -537,9 +548,11 @@ class AsyncFlow(BaseFlow):
     async def compensate(self) -> None:
         """Run the ``undo`` of each step and child that has succeeded, newest first. Then the workflow can end normally.
 
-        It first waits for running work that has an ``undo``. Each is undone at most once, even if the workflow fails
-        later. An undo that has begun cannot be cancelled. If one fails permanently, its exception is raised here.
-        If the body then runs other steps, the next compensation tries it again, with the same idempotency key.
+        This call first waits for running steps and children that have an ``undo``. Each step or child is undone at most
+        once, even if the workflow fails later. An undo that has begun cannot be cancelled.
+
+        If an undo fails permanently, its exception is raised here. If the body then runs other steps, the next
+        compensation retries the failed undo, with the same idempotency key.
         """
         self._check_caller()
         self._check_has_no_options("compensate")
@@ -717,7 +730,8 @@ def _copy_of(value: Any) -> Any:
 
 
 def _warn_if_changed(row: Row, shown: dict[str, Any], objects: list[object]) -> None:
-    with suppress(RuntimeError):  # another thread is changing the objects
+    # Skip the check if another thread changes the objects while they are read, which raises RuntimeError.
+    with suppress(RuntimeError):
         if values.digest_of(shown, objects) != row.digest:
             _warn_about_change(row.name)
 

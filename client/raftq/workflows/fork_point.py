@@ -1,8 +1,13 @@
-"""Find the *fork point*: the moment in a fork's replay when the body stops repeating the original's decisions. Pure.
+"""Find the *fork point*: the moment in a fork's replay when it stops repeating the original workflow. Pure.
 
-The body passes the fork point when it has asked for the last command that the fork reuses, and has given the last
-answer to an update that the fork keeps. That may be in the middle of an entry. The patches from there up to the event
-``Forked`` are recorded in that event's entry. :mod:`raftq.wire.journal.forks` builds the fork's journal.
+A fork is a new workflow that reuses the beginning of another workflow's journal (:mod:`raftq.wire.journal.forks`). It
+passes the fork point, possibly in the middle of a journal entry, as soon as its body has done both of these:
+
+- It has asked for all reused commands, such as steps and timers.
+- It has answered all updates whose answers the fork keeps.
+
+A later journal entry has the event ``Forked``. That entry records the ``flow.patched`` calls that the body makes
+between the fork point and the event.
 """
 
 from collections import Counter

@@ -1,9 +1,9 @@
-"""Pair the commands that an entry has recorded with those that the replayed code asks for. Pure.
+"""During a replay, pair the commands that a journal entry has recorded with those that the code asks for now. Pure.
 
-The order of an entry's commands differs between versions of Python: ``wait_for`` starts a task in 3.11, and none from
-3.12 on. So steps and children are paired by content. The only content of a timer is its time, which a release may
-change. So timers of one purpose are paired by their order, unless another Python has written the entry and no time has
-changed.
+- Steps and children are paired by name and arguments. Their order is unreliable, because it depends on the Python
+  version: ``wait_for`` starts an asyncio task in 3.11, but not from 3.12 on.
+- Timers with the same purpose are normally paired by order, because new workflow code may have changed their times.
+- If a different Python version wrote the entry and no timer's time has changed, timers are paired by time.
 """
 
 import sys

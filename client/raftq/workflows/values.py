@@ -1,4 +1,4 @@
-"""What the journal keeps of calls and results. Pure."""
+"""Convert the arguments and results of a workflow's calls to the forms that its journal stores. Pure."""
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
@@ -100,7 +100,8 @@ def captured_by(function: Any) -> list[object]:
         return [function]
     objects = list(function.__defaults__ or ())
     for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable is not assigned yet
+        # Skip a closure variable that is not assigned yet. Reading its cell raises ValueError.
+        with suppress(ValueError):
             objects.append(cell.cell_contents)
     return objects
 
@@ -142,7 +143,7 @@ _cached_codec: Final = lru_cache(1_000)(_checked_codec)
 
 
 def codec_of(function: Callable[..., Any]) -> Result:
-    """Return the codec of a step function, or raise TypeError if no result could be decoded.
+    """Return the codec for a step function's results. Raise TypeError if its return type cannot be decoded.
 
     Closures are not cached, because that would keep their variables alive.
     """

@@ -23,13 +23,14 @@ PROBE_TIMEOUT_S: Final = 1.5
 
 
 class Readiness:
-    """Probes one node.
+    """Checks regularly whether this node can serve, by timing a linearizable read (a *probe*).
 
     Args:
-        probe: begins a read without a timeout, also during an outage.
-        allowance_s: returns what to add to ``PROBE_TIMEOUT_S``, because other nodes would be no faster.
+        probe: starts such a read. The read must have no timeout, and must be attempted even during an outage.
+        allowance_s: returns extra seconds to add to ``PROBE_TIMEOUT_S``. They allow for delays that affect all nodes
+            alike, such as a slow database.
         explain: returns the probable cause of an outage.
-        on_change: gets each new value of ``outage``.
+        on_change: is called with each new value of ``outage``.
         obstacle: returns why the node cannot deliver tasks although its probes are on time, or "".
     """
 
@@ -52,7 +53,7 @@ class Readiness:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, *, is_ready: bool) -> None:
-        """Start probing. Unless the node has just completed a read (``is_ready``), it begins with an outage."""
+        """Start probing. Unless ``is_ready`` is True, the node counts as unable to serve until a probe is on time."""
         self._set_outage("" if is_ready else self._explain())
         self._tick()
 

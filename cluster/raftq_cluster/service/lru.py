@@ -8,7 +8,7 @@ V = TypeVar("V")
 
 
 class Lru(Generic[K, V]):
-    """Keeps entries up to a total of ``max_weight``. Only :meth:`put` counts as a use."""
+    """A cache whose entries' weights add up to at most ``max_weight``. Only :meth:`put` marks one as recently used."""
 
     def __init__(self, max_weight: int) -> None:
         self.entries: dict[K, V] = {}  # least recently used first; callers only read it

@@ -18,7 +18,7 @@ Call = Callable[[ServiceApi, str, Document], Awaitable[tuple[int, Any]]]
 
 
 async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tuple[int, StreamReply]:
-    """Return the log index and the next events.
+    """Return the log index of the read, and the events of a task's output stream after the request's cursor.
 
     Raises:
         Refusal: ``task_not_found``; ``invalid``: the cursor is beyond the end.

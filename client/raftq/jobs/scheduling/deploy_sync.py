@@ -58,9 +58,10 @@ MAX_MISSED_PROBES: Final = 4
 # How many code versions, each identified by a digest, a function's record remembers.
 MAX_SEEN: Final = 20
 _DIGEST_BYTES: Final = 8
-_EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
+# The digest of a job function that has only default options, no schedule and no limits.
+_EMPTY_DIGEST: Final = ""
 
-# The queue settings that code can write, each with the value for ``raftq queues set`` that resets it.
+# The queue settings that a function's options can set. Each maps to the value that resets it in ``raftq queues set``.
 _RESETS: Final = {
     **dict.fromkeys(("max_running", "max_running_per_group", "rate", "rate_per_group", "burst"), 0),
     "batch_size": 0,
@@ -86,7 +87,8 @@ class DeploySync:
     async def write(self, client: AsyncClient) -> None:
         """Store all schedules and limits, before the worker claims its first task.
 
-        If the cluster is full, do not wait, because only running tasks can free capacity. :meth:`keep_updated` retries.
+        If the cluster is full, return without waiting, because the worker must run tasks to free capacity.
+        :meth:`keep_updated` tries the write again later.
         """
         self._current_queues.clear()
         token = WAITS_FOR_CAPACITY.set(False)
@@ -167,7 +169,7 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     seen: tuple[str, ...]
     """The last ``MAX_SEEN`` digests, in the order in which they first appeared."""
     current: str
-    """The digest of the code that may store the schedule and the limits."""
+    """The digest of the current code version. Only workers with this version may store the schedule and limits."""
     missed_probes: int = 0
     """How often workers with older code have probed for the current code without an answer.
 
@@ -177,7 +179,7 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The time of the last probe, in ms since the epoch."""
 
     def after_check(self, digest: str, now_ms: int) -> "CodeVersions":
-        """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
+        """Return the updated versions after a periodic check by a worker whose code has the digest ``digest``."""
         seen = self.seen if digest in self.seen else (*self.seen, digest)[-MAX_SEEN:]
         is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
         if is_newer or (digest != self.current and self.missed_probes >= MAX_MISSED_PROBES):
@@ -249,11 +251,13 @@ async def update_records(client: AsyncClient, namespace: str, written: Declared)
         try:
             if change.doc_inserts or change.doc_changes:
                 await client.modify(doc_inserts=change.doc_inserts, doc_changes=change.doc_changes)
-        except DependencyError:  # another worker was faster
+        except DependencyError:
+            # Another worker has written one of the records since it was read, so pause and try again.
             await asyncio.sleep(RETRY_PAUSE_S)
         else:
             return current_functions
-    return {}  # the next periodic check tries again
+    # All attempts have conflicted with other workers. Give up until the next periodic check.
+    return {}
 
 
 async def _plan_updates(

@@ -1,10 +1,12 @@
-"""Keep an interrupted attempt open while its calls run in other threads, so that its retry does not overlap with them.
+"""Make an interrupted attempt of a job wait for its calls in other threads, so that a retry does not overlap them.
 
 A cancellation ends the ``await`` of a thread, but not the thread. Python does not record on whose behalf a thread
 works, so this module wraps the two ways in which libraries pass a call to a thread:
 
-    an executor   ``submit`` records the future: ``asyncio.to_thread``, ``run_in_executor``, asgiref
-    a queue       ``Queue.put`` records the ``contextvars.Context`` in which a pool of its own runs the call: anyio
+- Through an executor, as ``asyncio.to_thread``, ``run_in_executor`` and asgiref do. The wrapper of ``submit`` records
+  the call's future.
+- Through a queue to the library's own thread pool, as anyio does. The wrapper of ``Queue.put`` records the
+  ``contextvars.Context`` in which the call will run.
 
 The attempt does not wait for threads that the function starts directly, or for calls that it abandons without being
 interrupted, because these may never end.

@@ -63,7 +63,8 @@ class DaemonThreads:
         self._seeking_count = 0
         self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True wakes an idle thread, False ends it
 
-        # Results on their way to the event loop. They need no lock: a race only wakes the loop once too often.
+        # Results on their way to the event loop. They need no lock, because the worst that a race can cause is an
+        # unnecessary wake-up of the loop.
         self._results: deque[_Result] = deque()
         self._is_delivery_scheduled = False
         _pools.add(self)
@@ -108,7 +109,8 @@ class DaemonThreads:
                 thread.start()
             except RuntimeError:
                 if self._thread_count:
-                    return  # the existing threads will run the call
+                    # The system cannot start another thread, so leave the queued call to the existing threads.
+                    return
                 raise
             self._thread_count += 1
         self._seeking_count += 1
@@ -158,7 +160,8 @@ class DaemonThreads:
         if self._is_delivery_scheduled:
             return
         self._is_delivery_scheduled = True
-        with suppress(RuntimeError):  # the loop is closed: the worker has ended without this thread
+        # If the worker has already stopped, its closed loop raises RuntimeError. The result is then dropped.
+        with suppress(RuntimeError):
             self.loop.call_soon_threadsafe(self._deliver_results)
 
     def _deliver_results(self) -> None:

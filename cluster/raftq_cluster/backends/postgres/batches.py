@@ -27,7 +27,7 @@ class Proposal(NamedTuple):
     submitted_s: float  # event loop time of the call
 
     def report(self, index: int, outcomes: Sequence[Outcome]) -> None:
-        """Give the outcomes to the sink. ``index`` is the last log index that this node has applied."""
+        """Pass the outcomes to the caller's callback, ``sink``. ``index`` is this node's last applied log index."""
         call_sink(self.sink, index, outcomes)
 
     def fail(self, index: int, code: str, detail: str) -> None:
@@ -39,10 +39,11 @@ class Batch:
     """Proposals that become one entry of the log."""
 
     def __init__(self, proposals: Sequence[Proposal], segments: Sequence[bytes], seed: int) -> None:
-        self.id = uuid4()  # the entry's id; lets ``append`` recognize a retry
+        # The id of the log entry. If the batch is sent again, the database recognizes the retry by this id.
+        self.id = uuid4()
         self.seed = seed
         self.proposals = proposals
-        self.has_failed = False  # the failure has been reported to its callers
+        self.has_failed = False  # whether the callers were already told that the batch has failed
         # True if the batch must be appended even if its operations change nothing.
         self.must_be_logged = False
         # The timestamp is 0, because the database assigns the entry's time.
@@ -93,9 +94,10 @@ def next_batch(
     random: Random,
     take_claims: Callable[[Iterable[Operation]], tuple[Sequence[Operation], Sink]],
 ) -> Batch:
-    """Remove proposals from ``waiting`` until they reach or pass the limits of an entry, and return their batch.
+    """Take proposals from ``waiting`` until a log entry is full or none are left, and return them as a batch.
 
-    ``take_claims`` returns the waiting claims to add after these operations, and the sink for those claims.
+    ``take_claims`` is called with the batch's operations. It returns the waiting claims to append to the batch, and the
+    callback for the outcomes of those claims.
     """
     proposals: list[Proposal] = []
     segments: list[bytes] = []

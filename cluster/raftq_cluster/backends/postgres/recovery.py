@@ -1,8 +1,11 @@
-"""Replay a log that has a poison entry (``backends/poison_entry``), and replace it with a snapshot of the result.
+"""Recover from a poison entry: a log entry that raises when it is applied (``backends/poison_entry``).
 
-The replay only reads. The replacement is one transaction, which also gives the last entry a new id. Each call of a node
-names that node's last entry by id, so a node that has applied any part of the old log must load the new snapshot before
-it can read or append. That includes a node that did not raise and was frozen or disconnected meanwhile.
+First the log is replayed, which writes nothing. Then one transaction replaces the log with a snapshot of the replayed
+state, and gives the last log entry a new id.
+
+A node sends the id of its last applied entry with each database call. After the recovery, no old id matches, so every
+node must load the new snapshot before it can read or append. This includes a node that never failed on the poison
+entry, and was frozen or disconnected during the recovery.
 """
 
 import asyncio
@@ -56,7 +59,9 @@ async def replay(
     recovery: Recovery,
     validator: InsertValidator | None,
 ) -> Replayed:
-    """Load the snapshot and replay the log after it. With ``validator``, add the valid tasks of the inbox.
+    """Load the snapshot and replay the log after it.
+
+    If ``validator`` is given, also insert the valid tasks that wait in the table ``inbox`` into the replayed state.
 
     Raises:
         StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
@@ -81,7 +86,7 @@ async def replay(
 
 @asynccontextmanager
 async def value_loader(primary: Primary, machine: Machine) -> AsyncIterator[ValueLoader]:
-    """Yield the loader for the values of a replayed state."""
+    """Yield a loader that reads the large task values of ``machine`` from the database."""
     reader = TableReader(primary, lambda: machine, lambda: asyncio.sleep(0, result=True))
     try:
         yield ValueLoader(reader, on_omitted=lambda: None)
@@ -110,7 +115,9 @@ async def running_nodes(connection: Connection, database: Database) -> list[str]
 
 
 async def replace_log(connection: Connection, database: Database, replayed: Replayed) -> None:
-    """Make the replayed state the snapshot, and delete the log before its last entry. The inbox keeps its new tasks.
+    """Store the replayed state as the snapshot, and delete all log entries but the last.
+
+    Tasks that wait in the table ``inbox`` stay there.
 
     Raises:
         StartError: the log has changed since the replay. Nothing is written.

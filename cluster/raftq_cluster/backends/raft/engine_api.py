@@ -7,7 +7,7 @@ from raftq_cluster.backends.raft.consensus.core_api import Log
 
 
 class Disk(Log, Protocol):
-    """The log and the vote, with a method to sync them to disk."""
+    """A node's stored Raft log and election vote, with a method to sync them to disk."""
 
     @property
     def is_dirty(self) -> bool:

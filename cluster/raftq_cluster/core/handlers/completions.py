@@ -1,19 +1,20 @@
-"""Resolve the completion of a job into a move, a delete or a release.
+"""Turn a request to complete a job into an ordinary move, delete or release.
 
 A *completion* is a change with ``ChangeOptions.completes``. It gives only the job's result or error.
 
 Where the job goes depends on the state, so it is decided here, before any check. The first line that applies wins:
 
-    if                                  the completion becomes
-    the job has ended                   a version conflict
-    the job is cancelled                a release, which ends it as cancelled; with follow-ups, a version conflict
-    the completion has an error         a move to the dead-letter queue, which counts an attempt
-    the job has a ``keep``              a move to the done queue for that time
-    the caller is its claimant          a delete
-    otherwise                           a move to the done queue that frees its key, as this delete would be no success
+- The job has already ended: the completion fails with a version conflict.
+- The job is cancelled, and the request has follow-ups such as inserts: the completion fails with a version conflict.
+- The job is cancelled: it is released, which ends it as cancelled.
+- The completion has an error: the job moves to the dead-letter queue, which counts as an attempt.
+- The job has a ``keep`` time: it moves to the done queue, and stays there for that time.
+- The caller is the job's claimant: the job is deleted.
+- Otherwise the job moves to the done queue, and its key is freed. It is not deleted, because only a delete by the
+  claimant counts as a success.
 
-So permissions, quotas and all other rules are those of the resulting change or delete. The outcome still has a row for
-each change, and names failed parts as the request does.
+The resulting change or delete is checked like any other, for permissions, quotas and so on. The outcome is translated
+back, so the client sees each completion as a change, at its position in the request.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,7 +44,7 @@ _NO_VERSION: Final = -1
 
 
 def is_completion(change: op.Change) -> bool:
-    """Return whether a change, which may be a plain tuple, is a completion."""
+    """Return whether a change completes a job. The change may be a plain tuple, so it is read by position."""
     options: Sequence[object] = change[CHANGE_OPTIONS]
     return len(options) > _COMPLETES and bool(options[_COMPLETES])
 

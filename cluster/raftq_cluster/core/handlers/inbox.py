@@ -1,22 +1,28 @@
-"""Post signals to a workflow's inbox, and let its holder wait for messages without losing a wake-up.
+"""Post signals to a workflow's inbox, and let the workflow wait for messages without losing a wake-up.
 
-An *inbox message* is a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). Each
-one goes through ``owned_logs.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
+An *inbox message* is a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). A workflow that
+waits for messages is *suspended*: its task is delayed and has a flag. ``owned_logs.post`` stores each message, and
+makes a suspended task ready.
 
-A holder reads the inbox outside the log, so a message can arrive before its next change is applied. The change
-therefore says how far the holder has read (``seen``). After a later message, a suspension makes the task ready instead,
-and any other change or delete is refused. So a suspended task has no unread message, and a workflow does not end with a
-signal unanswered. A *restart* is a change whose modification trims the journal. It leaves the inbox to the next run, so
-it is refused only if there is an unread cancellation: the next run could not undo the steps of this one.
+A message can arrive after the worker has read the inbox, but before the worker's next change is applied. So the change
+says how far the worker has read (``seen``). If the inbox has a later message:
 
-A journal ignores a repeated signal, but the next workflow with the same key has another journal. So the receipt of a
-signal by key is stored like an idempotency key, and a repeat gets that receipt instead of reaching another workflow.
-If the key is free, the signal goes to the workflow that its modification inserts, unless it is such a repeat.
+- A change that would suspend the task makes it ready. So a suspended task never has an unread message.
+- A *restart* (a change whose modification trims the journal) is accepted, and the next run reads the message. But an
+  unread cancellation refuses the restart, because the next run could not undo the steps of this run.
+- Any other change or delete is refused. So a workflow never ends with an unread signal.
 
-A full journal fails its workflow, so a sender must be refused before that. The inbox has a limit. The holder moves all
-messages into the journal, and only it knows how many of them the workflow's code has not read. If there are too many,
-its append names the signals that the code still wants (``only_signals``), or ``*`` followed by those that it does not
-want.
+A signal can address a workflow by its key:
+
+- A repeat of the signal must not reach the next workflow with that key. So the signal's receipt is stored like an
+  idempotency key, and a repeat gets the stored receipt.
+- If the key is free, a new signal goes to the workflow that the same modification inserts.
+
+A workflow fails if its journal is full, so two limits refuse senders before that happens:
+
+- The inbox has a maximum size.
+- The worker moves messages from the inbox to the journal. If the workflow's code leaves too many of them unread there,
+  the worker sets ``only_signals``. That lists the accepted signal names, or ``*`` followed by the refused names.
 """
 
 from collections.abc import Sequence
@@ -257,7 +263,7 @@ def _stored_receipt(state: State, key: str) -> Posted | None:
 
 
 def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
-    """Refuse a status that is too large, and a suspension that does not release its task.
+    """Refuse a change that sets an oversized status, or that suspends a task without releasing it.
 
     The changed tasks must exist.
     """

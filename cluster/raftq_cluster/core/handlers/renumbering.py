@@ -32,7 +32,8 @@ def renumber(state: State, task: Task) -> None:
     state.timers.add(task)
     for id_ in task.shared.after or ():
         dependents = state.links.dependents[id_]
-        dependents[task.id] = dependents.pop(task.id)  # move it to the end
+        # The task now has the highest number, so move it to the end to keep the dict sorted.
+        dependents[task.id] = dependents.pop(task.id)
 
 
 def with_dependents(state: State, tasks: Sequence[Task]) -> list[Task]:
@@ -96,7 +97,7 @@ def is_too_costly(
 
 
 def cost_of(tasks: Sequence[Task]) -> int:
-    """Return what renumbering these tasks costs."""
+    """Return the work of giving these tasks new insertion numbers: 1 per task, plus 1 per id that it waits for."""
     return sum(map(_cost, tasks))
 
 

@@ -26,7 +26,7 @@ def _time_and_id(task: Task) -> tuple[int, str]:
 
 
 class ErrorKey(NamedTuple):
-    """What the tasks of one ``Failure`` have in common."""
+    """The fields by which failed tasks are grouped. Each group is reported as one ``Failure``."""
 
     queue: str
     origin: str  # the queue in which the task failed
@@ -34,7 +34,7 @@ class ErrorKey(NamedTuple):
 
 
 class FailureTable:
-    """The tasks of each error, sorted by the time of their last change.
+    """An index of failed tasks, grouped by error. Each group is sorted by the time of its tasks' last change.
 
     ``children`` maps ids to the failed tasks that have a parent.
     """
@@ -101,7 +101,8 @@ class FailureTable:
         return rows
 
     def _batch_before(self, key: ErrorKey, position: tuple[int, str]) -> list[Task]:
-        tasks = self.tasks.get(key)  # the error can disappear between two batches
+        # The key may be missing, because the last task with this error can be removed between two batches.
+        tasks = self.tasks.get(key)
         return [] if tasks is None else list(islice(tasks.before(position), MAX_SCANNED))
 
 

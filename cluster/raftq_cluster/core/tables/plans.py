@@ -1,6 +1,7 @@
 """Store plans. A plan gives one group of a queue its own limits, which override the queue's per-group limits.
 
-Like a pause, a plan is independent of tasks. No task carries a limit, so a change applies to the waiting tasks at once.
+A plan exists whether or not its group has tasks. Limits are not copied into tasks, so a changed plan applies to the
+waiting tasks at once.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ NO_PLANS: Final[dict[str, Plan]] = {}  # shared by all queues without plans, and
 
 
 class PlanTable:
-    """All plans. Change them with ``State.set_plan``, which also updates the queue."""
+    """All plans (custom limits of single groups). Change them with ``State.set_plan``, which also updates the queue."""
 
     __slots__ = ("_count_by_prefix", "by_queue", "size")
 
@@ -42,7 +43,7 @@ class PlanTable:
         return self.size < MAX_PLANS and of_prefix < MAX_PREFIX_PLANS
 
     def put(self, plan: Plan) -> None:
-        """Replace the plan of a group. A plan without limits removes it."""
+        """Store a group's plan (its custom limits). If ``plan`` has no limits, delete the group's stored plan."""
         plans = self.by_queue.setdefault(plan.queue, {})
         before = len(plans)
         if plan.has_limits:

@@ -1,7 +1,8 @@
 """Record which prefixes have moved into or out of this shard, and which are moving.
 
-A name's *prefix* is its first segment. The table is empty unless a prefix was moved, and a prefix without a row is
-served. ``handlers/prefix_moves`` describes the phases.
+The *prefix* of a queue or namespace is the first segment of its name. Only a prefix that has taken part in a move has a
+row in the table. The shard treats any other prefix as its own. ``handlers/prefix_moves`` describes the phases of a
+move.
 """
 
 from collections.abc import Iterable
@@ -61,7 +62,7 @@ class PrefixRow(NamedTuple):
 
 
 class PrefixTable:
-    """The rows by prefix, and sets of prefixes that are derived from them."""
+    """The ownership of each moved or moving prefix, with derived sets such as ``closed`` for fast checks."""
 
     __slots__ = ("_by_prefix", "away", "closed", "dropping", "moving", "rows")
 

@@ -24,15 +24,15 @@ class TaskKeys:
         self.runs_by_schedule: dict[str, dict[str, Task]] = {}
 
     def latest(self, queue: str, key: str) -> Task | None:
-        """Return the latest task with a key, or None if there is none."""
+        """Return the latest task that has ``key`` in ``queue``, or None if there is none."""
         return self.latest_by_key.get((queue, key))
 
     def still_running(self, queue: str, key: str) -> tuple[str, ...]:
-        """Return the sorted ids of the replaced tasks with a key that have not ended."""
+        """Return the sorted ids of the tasks that were replaced under ``key``, but have not ended yet."""
         return tuple(sorted(self.running_by_key.get((queue, key), ())))
 
     def uses(self, queue: str, key: str) -> list[Task]:
-        """Return the tasks with a key: the replaced ones that still run, oldest first, and then the latest.
+        """Return the tasks that use ``key``: first the replaced tasks that still run, oldest first, then the latest.
 
         A request that names the key addresses the first task of this list.
         """
@@ -52,7 +52,7 @@ class TaskKeys:
         return scoped_key_of(optional) in self.latest_by_key and not is_replaced(optional)
 
     def add(self, task: Task) -> None:
-        """Index a task by its current fields and queue. A task without a key or a schedule is ignored."""
+        """Index a task by its key and by the schedule that enqueued it. A task that has neither is ignored."""
         if schedule := _open_run_of(task):
             self.runs_by_schedule.setdefault(schedule, {})[task.id] = task
         if not key_of(task.shared.optional):

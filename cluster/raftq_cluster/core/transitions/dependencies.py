@@ -40,7 +40,7 @@ def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
 
 
 def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
-    """Mark a blocked task as cancelled if it needed the success of the task that has failed."""
+    """Mark ``dependent`` as cancelled if it may run only after a success of the dependency that has just failed."""
     own = OptionalFields(*dependent.shared.optional)
     if not own.after_needs or own.cancelled:
         return

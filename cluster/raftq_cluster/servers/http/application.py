@@ -59,7 +59,8 @@ class _Endpoint(NamedTuple):
     route: Route
     label: str  # the route's label in the metrics
     has_unlimited_body: bool = False  # whether it accepts bodies of any length
-    is_dashboard: bool = False  # whether it is part of the dashboard, to which other sites may link
+    # Whether the route is part of the dashboard. Other sites may link to it, so cross-site requests are allowed.
+    is_dashboard: bool = False
 
 
 class Application:
@@ -88,7 +89,7 @@ class Application:
         self._router.freeze()
 
     def _bind_own_routes(self) -> None:
-        """Bind the route table. Each of its paths also gets a handler for all other methods."""
+        """Register a handler for each route in ``ROUTES``, and for each path one that handles unsupported methods."""
         context = self._context
         # The allowed methods of each path, for the header ``Allow``.
         methods: dict[str, list[str]] = {}
@@ -146,7 +147,8 @@ class Application:
                 await _send_continue(request, client, endpoint)
             response = await endpoint.route.handler(request, client)
         except (asyncio.CancelledError, ConnectionError):
-            raise  # the client has disconnected, or the drain timeout has expired
+            # Send no error response, because the client has disconnected or the node's shutdown has timed out.
+            raise
         except Exception as error:  # noqa: BLE001 - every exception becomes a response here
             respond = endpoint.route.refusal_response or partial(_problem, context)
             response = respond(request, _refusal_of(error))
@@ -163,10 +165,11 @@ class Application:
         return response
 
     def _admit(self, request: web.BaseRequest, endpoint: _Endpoint) -> Client:
-        """Return the request's client.
+        """Check that a request may be served, and return its client.
 
         Raises:
-            Refusal: as ``AdmissionControl.admit``; ``forbidden``: a cross-site request to a node without tokens.
+            Refusal: ``AdmissionControl.admit`` refuses the request. Or, with the code ``forbidden``, the request comes
+                from another site and the node requires no access tokens.
         """
         admission = self._admission
         route = endpoint.route
@@ -221,7 +224,7 @@ def _handler(context: Context, route: VerbSpec | OperatorRoute) -> Handler:
 
 
 def _body_handler(context: Context, route: VerbSpec) -> Handler:
-    """Make the handler of a verb whose document is the request's body.
+    """Make the handler of a verb that takes its arguments from the request's body.
 
     A request reaches the service in one of three ways:
 

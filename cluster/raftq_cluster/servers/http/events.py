@@ -65,7 +65,8 @@ async def stream_events(
         while not context.limits.is_draining:
             async with service.while_authorized():
                 text = await stream.next_text(view, document)
-            view = service.events()  # get a new view, because the token may have gained permissions
+            # A view shows only the events that the token may read. Renew it, in case the token has gained permissions.
+            view = service.events()
             await _write(response, text)
     except Refusal:
         pass  # end the stream; the client gets the error when it reconnects

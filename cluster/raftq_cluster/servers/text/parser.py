@@ -27,9 +27,10 @@ from typing import Final, TypeAlias
 Request: TypeAlias = tuple[bytes, bytes, bytes, bytes]
 """``(verb, rid, name, rest)``: a plain tuple for speed, because one is created for each request.
 
-``rid`` is canonical: no leading zeros, at most 2**64 - 1. ``name`` is the first word after the verb (a
-queue, the verb of a ``call``, a token; for ``deq`` all of the line), ``rest`` is the body of ``enq`` and
-``call``, and for other verbs whatever else the line says.
+- ``rid`` is the request id, without leading zeros and at most 2**64 - 1.
+- ``name`` is the first word after the verb: a queue, a token, or the API verb of a ``call``. For ``deq``, it is the
+  whole rest of the line.
+- ``rest`` is the body of an ``enq`` or ``call``. For other verbs, it is the part of the line after ``name``.
 """
 
 TOO_LARGE: Final = b"too large"
@@ -47,7 +48,8 @@ NO_RID: Final = b"-"
 
 # The longest request line, not counting a body of declared length. Ordinary lines are far shorter.
 MAX_LINE_BYTES: Final = 64 * 1024
-# The largest oversized body that is skipped. For a larger one, closing the connection is cheaper than reading it.
+# A body above the size limit is read and discarded if it has at most this many bytes. For a larger body, the connection
+# is closed, which is cheaper than reading it.
 MAX_SKIPPED_BYTES: Final = 64 * 1024 * 1024
 
 _MAX_RID: Final = 2**64 - 1
@@ -165,8 +167,8 @@ class RequestParser:
     def _take_buffered(self, requests: list[Request]) -> bytes:
         """Return the buffered bytes that remain to be parsed.
 
-        If they begin with a complete long request that ends with LF, append it to ``requests`` here, so that its body
-        is copied only once.
+        As a shortcut, if the buffer begins with a long request that is complete and ends with LF, that request is
+        appended to ``requests`` and left out of the returned bytes. This way its body is copied only once.
         """
         chunks = self._buffered
         head = self._parse_head(chunks[0]) if self._wanted_bytes > MAX_LINE_BYTES else None
@@ -237,8 +239,8 @@ class RequestParser:
         text = _join_lines(line, following, head.body_end)
         if len(text) < head.body_end:
             return text
-        # Report an oversized body before a missing line end, so that the errors have the same order as when the request
-        # arrives in several chunks.
+        # Check the body's size first, and the line end second. The errors then come in the same order as when the
+        # request arrives in several chunks.
         is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))

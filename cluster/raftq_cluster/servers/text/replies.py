@@ -38,7 +38,8 @@ _log = structlog.get_logger(__name__)
 class AckEnding:
     """The last byte of the ``acked`` replies of one connection: ``LINE_END`` or ``SPACE``.
 
-    It is mutable because the node can recognise TaskQ's Go client while an ``ack`` is in progress.
+    TaskQ's Go client needs ``SPACE``. The node may recognise that client only while an ``ack`` is already in progress,
+    so the byte is kept in a mutable object, and read when the reply is written.
     """
 
     __slots__ = ("byte",)

@@ -1,14 +1,15 @@
-"""Recognise the inserts and moves that would forge what only workers write. They need the permission ``change``. Pure.
+"""Detect writes of data that is reserved for workers. Such writes need the permission ``change``. Pure.
 
-Workers and clients believe these things, so a client that may only enqueue must not be able to produce them:
+Workers and clients trust the following data, so a client that may only enqueue must not be able to forge it:
 
-- The tasks in some queues: finished jobs with their results. The state machine
-  knows these queues (``core.tables.task_state``), because a move can fill them too.
-- The docs in a namespace such as ``APP/raftq-functions``, in which a component begins with ``raftq-``: the records of
-  functions, and the bindings, results and schedules of adapters. Also the definitions of SQS queues.
+- The tasks in reserved queues, such as finished jobs with their results. The state machine checks these queues too
+  (``core.tables.task_state``), because tasks can also be moved into them.
+- The docs in a namespace with a component that begins with ``raftq-``, such as ``APP/raftq-functions``. These hold the
+  records of functions, and the bindings, results and schedules of adapters.
+- The definitions of SQS queues.
 - The result of a job, and some fields in its header, such as its progress.
 
-``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
+``tests/unit/service/test_forged_inserts.py`` fails if the client package gains such a name that is not protected.
 """
 
 from collections.abc import Iterator

@@ -1,16 +1,18 @@
 """Carry out the verbs ``cancel`` and ``requeue``: select tasks, and plan one modification for each (see ``rules``).
 
-The modifications succeed or fail independently. If a task has changed since it was read, for example by a renewal, it
-is read and planned again. With a filter, tasks that are alike are first tried together.
+The modifications succeed or fail independently. If a task has changed since it was read, for example by a lease
+renewal, it is read and planned again. If the request has a filter, tasks that need the same change are first tried in
+one shared modification.
 
-A retry must not requeue a job that has failed again, nor cancel the next use of a key. Two things prevent that:
+A client may retry its request. The retry must not requeue a job that has failed again meanwhile, nor cancel a newer
+task with the same key. This is prevented as follows:
 
-- A request with a filter has a time, ``before``, and leaves later tasks alone. Idempotency keys for a million jobs
-  would not fit into memory.
-- A request without that time derives an idempotency key for each try on each task. The fingerprint is that of the
-  request, not of the modification, so a retry gets the stored outcomes whatever it plans. If there is nothing to
-  change, a *probe* takes the modification's place: a condition that cannot hold, which finds or stores the outcome
-  "nothing".
+- A request with a filter has a cutoff time, ``before``, and skips tasks that are newer. It uses no idempotency keys,
+  because keys for a million jobs would not fit into memory.
+- A request without a cutoff time derives an idempotency key for each attempt on each task. The key's fingerprint is
+  computed from the request, so a retry gets the stored outcome even if it plans a different modification.
+- If such a request has nothing to change in a task, it sends a *probe*: a modification that always fails. The probe
+  returns the outcome that is stored under the key, or else stores that nothing was changed.
 """
 
 from abc import ABC, abstractmethod
@@ -256,7 +258,7 @@ class _Action(ABC):
             self._results[name] = rules.refused(id_, detail).result
 
     async def _submit(self, steps: Sequence[_Step], attempt: int) -> list[str]:
-        """Submit the modifications of some steps, and record the results. Return the names that need another try."""
+        """Submit each step's modification and record its result. Return the ``name`` of each step to try again."""
         has_keys = (
             self._request.idempotency_key and self._before is None and not self._request.dry_run
         )
@@ -384,7 +386,7 @@ class _Action(ABC):
 
 
 def _for_each(parts: Sequence[Any], tasks: Sequence[wire.Task]) -> list[Any]:
-    """Return copies of changes or deletes, with the id and the version of each task."""
+    """Repeat each change or delete in ``parts`` for every task, filling in that task's id and version."""
     patterns = [(type(part), part[2:]) for part in parts]
     return [
         tuple.__new__(type_, (task.id, task.version, *rest))
@@ -480,7 +482,7 @@ class _Cancel(_Action):
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
-        """Cancel a page of tasks, after their ancestors that match the filter.
+        """Cancel a page of tasks. First cancel those of their ancestor workflows that match the filter.
 
         The ancestors are cancelled from the top down, even if they belong to a later page.
         """
@@ -511,8 +513,8 @@ class _Cancel(_Action):
         is_shielded = len(ancestors) == MAX_DEPTH or any(
             member.id in self._ancestry.shielded for member in [task, *ancestors][:-1]
         )
-        # A dead-lettered child is never shielded from cancellation, because its workflow waits until an operator
-        # requeues or cancels the child.
+        # Ignore the shield (the workflow's protection against cancellation) of a dead-lettered child, because its
+        # workflow is waiting for an operator to requeue or cancel that child.
         is_shielded &= task.state != "failed"
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):

@@ -36,7 +36,7 @@ _new: Final = tuple.__new__
 async def delete_tasks(
     call: Call, client: ServiceApi, request: api.DeleteTasksRequest
 ) -> tuple[int, api.BulkReply]:
-    """Delete some batches of tasks. Raises ``Refusal``."""
+    """Delete the selected tasks, a limited number in each request. Raises ``Refusal``."""
     check_key_prefix(request.key_prefix or "")
     if request.path:
         return await _delete_under(call, client, request)
@@ -95,7 +95,7 @@ def _start(request: api.BulkRequest, now_ms: int) -> tuple[api.BulkReply, str, s
 async def move_tasks(
     client: ServiceApi, request: api.MoveTasksRequest
 ) -> tuple[int, api.BulkReply]:
-    """Move some batches of tasks. Raises ``Refusal``."""
+    """Move the selected tasks to another queue, a limited number in each request. Raises ``Refusal``."""
     check_queue(request.to, "to")
     check_key_prefix(request.key_prefix or "")
     if request.to == request.queue:
@@ -190,7 +190,7 @@ class _Action:
         return len(rows)
 
     async def _apply(self, rows: list[TaskRow]) -> int:
-        """Change the tasks, except those that another client has changed meanwhile. Return their number."""
+        """Delete or move the tasks, and return how many. Skip tasks that another client has changed meanwhile."""
         while rows:
             outcome: Any
             self._index, (outcome,) = await self._client.run([self._modify_of(rows)])

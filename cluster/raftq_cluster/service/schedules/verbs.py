@@ -50,7 +50,7 @@ _ENOUGH_BYTES: Final = 2**20
 
 
 class _Access:
-    """One request's access to a schedule. :meth:`read` sets ``index``, ``task`` and ``now_ms``."""
+    """Reads and modifies one schedule for one request. :meth:`read` sets ``index``, ``task`` and ``now_ms``."""
 
     def __init__(
         self, call: Call, client: ServiceApi, request: api.ScheduleRequest | api.GetScheduleRequest
@@ -100,7 +100,10 @@ class _Access:
         return Refusal("schedule_not_found", f"{self._request.queue} has no schedule {which}")
 
     def found(self) -> tuple[wire.Task, StoredSchedule]:
-        """Return the task and the schedule that were read. Raises ``Refusal``, or one of ``UNREADABLE``."""
+        """Return the task that :meth:`read` has found, and the schedule that is stored in its value.
+
+        Raise ``Refusal`` if there is no such task, or an error in ``UNREADABLE`` if the value cannot be decoded.
+        """
         if self.task is None:
             raise self.missing()
         return self.task, decode_schedule(self.task.value or b"")
@@ -285,7 +288,7 @@ async def trigger_schedule(
 async def delete_schedule(
     call: Call, client: ServiceApi, request: api.DeleteScheduleRequest
 ) -> tuple[int, api.DeleteScheduleReply]:
-    """Delete a schedule, even one that this node cannot read. Raises ``Refusal``."""
+    """Delete a schedule, even if this node cannot decode it. Raises ``Refusal``."""
     access = _Access(call, client, request)
     await access.require(DELETE)
 
@@ -302,7 +305,7 @@ async def delete_schedule(
 async def get_schedule(
     call: Call, client: ServiceApi, request: api.GetScheduleRequest
 ) -> tuple[int, api.ScheduleInfo]:
-    """Return a schedule with its next times and open runs. Raises ``Refusal``."""
+    """Return a schedule with its next due times and its unfinished runs. Raises ``Refusal``."""
     access = _Access(call, client, request)
     await access.require(READ)
     await access.read()

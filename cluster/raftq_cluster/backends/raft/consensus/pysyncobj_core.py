@@ -119,7 +119,8 @@ class RaftCore:
     ) -> None:
         """Append ``rows`` after the entry ``prev_index``. Without rows, as in a heartbeat, the log does not change.
 
-        The first row must be new or in conflict, because all entries after ``prev_index`` are replaced.
+        All existing entries after ``prev_index`` are replaced. So the caller must first drop the leading rows that the
+        log already has.
         """
         # Fast path: if the leader is already known, PySyncObj would only restart the election timer, so do that
         # directly, which is ten times faster. The exception is a leadership transfer to this node: the timer must then
@@ -127,7 +128,7 @@ class RaftCore:
         if term == self.term and leader == self.leader and not _is_transferee(self._syncobj):
             self.set_election_timer()
         else:
-            # The library learns only the term and the leader. Its own commit index is not used, so pass 0.
+            # Tell PySyncObj only the term and the leader. Pass 0 as the commit index, because raftq tracks its own.
             self._receive(leader, {"type": "append_entries", "term": term, "commit_index": 0})
         if rows and prev_index < self._log.memory.last_index:
             self._log.truncate_from(prev_index + 1)
@@ -135,7 +136,7 @@ class RaftCore:
             self._log.append(row_term, command)
 
     def heard_from(self, peer: str) -> None:
-        """Record that a member has replied in this term, for the leader's step-down timer."""
+        """Record that a member has replied in this term. A leader steps down if a majority stops replying."""
         _last_response_time(self._syncobj)[self._nodes[peer]] = self._monotonic()
 
     def receive_vote_request(

@@ -92,7 +92,7 @@ Sleep: TypeAlias = Callable[[float], Awaitable[None]]
 
 
 class Bootstrap:
-    """Finds or forms the cluster of one new node. ``random_id`` makes the cluster id if the node stays alone."""
+    """Finds or forms the cluster of a new node. ``random_id`` generates the cluster id for a standalone node."""
 
     def __init__(
         self,
@@ -186,7 +186,7 @@ class Bootstrap:
         self, responses: list[FormedNode], plan: InitialCluster
     ) -> BootstrapResult:
         """Adopt the member list of a cluster that has formed already, or join the cluster if it lacks this node."""
-        # Check every response, because only one of the nodes may know that this node must not join.
+        # Check every response, because a reason to refuse this node may be known to just one of the responders.
         for response in responses:
             self._check_may_enter(response)
         return self._list_with_this_node(responses[0]) or await self._join(plan.join)
@@ -200,7 +200,8 @@ class Bootstrap:
             # This node was in the responder's initial member list, but has been removed since.
             if not is_member:
                 raise StartError(removed_message(node_id, cluster))
-        elif is_member:  # the member with this node's id had another data directory
+        elif is_member:
+            # The cluster knows this node's id, but with another data directory. So this node has lost its data.
             raise StartError(replaced_data_message(node_id, cluster))
         elif not may_join(self._plan):
             raise StartError(

@@ -1,4 +1,6 @@
-"""Make a new cluster of one node from a node whose cluster has lost its majority, or has stopped at a poison entry.
+"""Create a new single-node cluster from the data of one surviving node.
+
+This is for a cluster that has lost its majority, or has stopped at a poison entry (one that raises when applied).
 
 Reads the data directory of the stopped node to the end of its log, and writes the state into a new directory with a new
 cluster id. So members of the old and the new cluster refuse each other. The old directory does not change. The caller
@@ -42,7 +44,8 @@ class Survivor(NamedTuple):
     """The state of the node that survived its cluster, with all log entries applied, committed or not."""
 
     identity: NodeIdentity
-    members: Members  # the last member list in the log, with this node and without banned ones
+    # The last member list in the log. It includes this node, and omits banned nodes.
+    members: Members
     term: int  # the term of the last log entry
     state: Applier
     # The store is already closed. It is kept because ``state`` refers to its value files.

@@ -18,8 +18,8 @@ def known_peers(
 ) -> Members:
     """Return the nodes that this node connects to and accepts connections from.
 
-    These are more than the current members, because this node's log may lack the list that made the leader or a
-    candidate a member (Raft thesis 4.1).
+    The result can include nodes that are not in the current member list. A leader or candidate may have been added by a
+    log entry that this node does not have yet (Raft thesis 4.1).
 
     Args:
         in_log: the lists in the log, ending with the current one. Earlier lists count, because a member whose removal
@@ -63,7 +63,7 @@ def is_removed(response: Response, identity: NodeIdentity, config_index: int) ->
     if not isinstance(response, FormedNode) or response.cluster_id != identity.cluster_id:
         return False
     member = find(decode_member_list(response.members), identity.node_id)
-    # A member with this id but another data directory is a replacement of this node.
+    # This node also counts as absent if its id is listed with another data directory, because it has been replaced.
     is_absent = member is None or bool(
         member.data_dir_id and member.data_dir_id != identity.data_dir_id
     )

@@ -30,8 +30,8 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 
 _log: Final = logging.getLogger(__name__)
 
-# The number of recent entries whose applied hash is kept for ``hash_check``. This covers more than a second at full
-# speed, and members send their hashes ten times a second.
+# How many recent entries keep their state hash, so that ``hash_check`` can compare it with those of other members. That
+# is over a second of entries at full speed, which is enough because members send hashes ten times a second.
 CHAINS_KEPT: Final = 4_096
 
 
@@ -81,7 +81,7 @@ class Applier:
         self.poison: PoisonEntryError | None = None
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
-        self._chains_from = index  # the ring buffer has nothing for earlier entries
+        self._chains_from = index  # the first log index that has a hash in ``_chains``
         self._record_chain()
         # To avoid decoding an entry, its operations are looked up in ``_appended`` or with ``_pop_proposal``.
         self._appended: dict[int, Appended] = {}  # entries that this node built, by log index
@@ -113,7 +113,7 @@ class Applier:
             listener.restart(self.index, self.machine.now_ms)
 
     async def flush_history(self) -> None:
-        """See ``EventListener.flush_history``."""
+        """Write out the job history that the event listener has buffered, if there is a listener."""
         if self._event_listener is not None:
             await self._event_listener.flush_history()
 
@@ -133,7 +133,7 @@ class Applier:
         self._appended[index] = appended
 
     def replace(self, machine: Machine, index: int, members: tuple[Member, ...]) -> None:
-        """Replace the state with that of a snapshot, and notify the listener of all claimable tasks."""
+        """Replace the state with a snapshot's state, and tell the ``on_ready`` listener which tasks can be claimed."""
         self.machine = machine
         self.index = index
         self.members = members
@@ -145,7 +145,7 @@ class Applier:
         self.announce_claimable()
 
     def announce_claimable(self) -> None:
-        """Notify the listener of all claimable tasks."""
+        """Tell the ``on_ready`` listener about all tasks that can be claimed now."""
         if self._ready_listener is not None:
             _notify_ready(self._ready_listener, Claimable(self.machine))
 
@@ -192,7 +192,8 @@ class Applier:
 
     def _apply_config(self, index: int, command: bytes) -> None:
         self.members = log_entries.decode_members(command[1:])
-        self.machine.skip_entry(index, self._command_crc)  # only adds the entry to the applied hash
+        # The state machine has nothing to do for a membership change, so it only adds the entry to its hash.
+        self.machine.skip_entry(index, self._command_crc)
 
     def _apply_format(self, index: int, command: bytes) -> None:
         self.machine.rules = max(self.machine.rules, log_entries.decode_format(command))
@@ -200,8 +201,8 @@ class Applier:
 
     def _apply_proposals(self, index: int, command: bytes) -> None:
         """Run an entry's operations, respond to this node's clients, and notify the listeners."""
-        # Both lists have one item for each proposal of the entry. ``known`` has the ``Proposal`` if this node still
-        # holds it, otherwise None. ``segments`` has the proposal's operations.
+        # Build two lists with one item for each proposal of the entry. ``known`` has the ``Proposal`` object, or None
+        # if this node does not hold it. ``segments`` has the proposal's operations.
         appended = self._appended.get(index)
         # The identity test fails if another leader has overwritten the cached entry.
         if appended is not None and appended.command is command:
@@ -213,7 +214,8 @@ class Applier:
         local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
         unread: set[int] = set()  # positions whose outcomes no client of this node reads
         for position, proposal in enumerate(known):
-            if proposal is None or proposal.forwarded_by:  # if forwarded, another node responds
+            # If the proposal is unknown here or was forwarded by another node, this node has no client to answer.
+            if proposal is None or proposal.forwarded_by:
                 unread.add(position)
             else:
                 local[position] = proposal
@@ -268,11 +270,11 @@ def _call_sinks(
 
 
 def _no_proposal(_origin: Origin, _data: bytes) -> None:
-    """Find no proposal: the default until ``set_proposal_lookup`` is called."""
+    """Return None. This is the proposal lookup until ``set_proposal_lookup`` installs the real one."""
 
 
 def fail_proposals(proposals: Iterable[Proposal], index: int, code: str, detail: str) -> None:
-    """Call the sink of each proposal with a ``NotDone`` outcome for each of its operations."""
+    """Tell the caller of each proposal that all its operations have ended with the error ``code``."""
     outcome = NotDone(code, detail)
     for proposal in proposals:
         call_sink(proposal.sink, index, [outcome] * len(proposal.operations))

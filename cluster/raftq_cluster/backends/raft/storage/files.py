@@ -252,7 +252,8 @@ class DiskFiles:
     def _make_with_parents(self, path: Path) -> None:
         if not path.parent.exists():
             self._make_with_parents(path.parent)
-        path.mkdir(exist_ok=True)  # a path like "new/.." exists once its parent was created
+        # ``exist_ok`` is needed for a path like "new/..", which exists as soon as its parent has been created.
+        path.mkdir(exist_ok=True)
         self.sync_directory(path.parent)
 
     def names(self, directory: Path) -> list[str]:
@@ -334,7 +335,8 @@ def publish(files: Files, file: File, path: Path) -> None:
 def write_atomically(files: Files, path: Path, data: bytes) -> None:
     """Write a small file atomically and durably. After an error or a power cut it has the old or the new content."""
     temporary = path.with_name(f"{path.name}.new")
-    if temporary.name in files.names(path.parent):  # left by an interrupted write
+    # Delete the temporary file if an interrupted write has left one behind.
+    if temporary.name in files.names(path.parent):
         files.unlink(temporary)
     file = files.create(temporary)
     try:

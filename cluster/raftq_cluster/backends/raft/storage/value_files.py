@@ -76,7 +76,8 @@ class ValueFiles:
         self._files = files
         self._directory = directory
         self._numbers = count(max(self.numbers(), default=0) + 1)
-        self._open: dict[int, File] = {}  # by number, oldest first; used by the event loop only
+        # The files kept open for ``read_cached``, by file number, oldest first. Only the event loop uses this dict.
+        self._open: dict[int, File] = {}
         # Files that ``read`` has opened in a thread, until the event loop moves them to ``_open``.
         self._opened: deque[tuple[int, File]] = deque()
 
@@ -177,7 +178,10 @@ class ValueFiles:
         return [results[position] for position in range(len(references))]
 
     def read_cached(self, stored: Stored) -> bytes | None:
-        """Return a value if its file is open and the page cache has it intact, otherwise None. For the event loop."""
+        """Return a value without blocking, so that the event loop can call this.
+
+        Return None if the value's file is not open, or if the value is damaged or not in the page cache.
+        """
         if self._opened:
             self._adopt_opened()
         number, offset, crc, size = stored.location()

@@ -21,9 +21,12 @@ from raftq_cluster.backends.raft.transport.api import (
 
 MIN_PROTOCOL: Final = 2
 MAX_PROTOCOL: Final = 2
-PEER: Final = "peer"  # purpose: a member sends its Raft frames
-ASK: Final = "ask"  # purpose: one request and one response, see ``Network.ask``
-SHARD: Final = "shard"  # purpose: a node of another shard forwards client requests
+# The values of ``Hello.purpose``. On a ``PEER`` connection, a member sends its Raft frames.
+PEER: Final = "peer"
+# An ``ASK`` connection carries one request and one response; see ``Network.ask``.
+ASK: Final = "ask"
+# On a ``SHARD`` connection, a node of another shard forwards client requests.
+SHARD: Final = "shard"
 # A peer's reason for a refusal is truncated to this many characters.
 _MAX_REASON_CHARACTERS: Final = 500
 
@@ -41,7 +44,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="raftq hello"):
     to: str = ""  # id of the node that the sender wants to reach; "" for any node
     end: tuple[int, int] | None = None  # term and last index of the sender's log
     reads: int = 1  # the highest log format that the sender can read
-    nonce: bytes = b""  # random; empty if the sender has no secret
+    # Random bytes for the authentication with the cluster secret. Empty if the sender has no secret.
+    nonce: bytes = b""
 
     @property
     def identity(self) -> PeerIdentity:
@@ -74,7 +78,7 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
     """The other node refuses the connection."""
 
     why: str
-    is_final: bool = False  # the connecting node must stop
+    is_final: bool = False  # whether the refusal is permanent, so the connecting node must stop
     # Whether the connecting node is refused because its data directory is an old copy.
     is_rolled_back: bool = False
 
