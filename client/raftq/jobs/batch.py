@@ -250,7 +250,7 @@ class _Unsent:
 
 
 def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> None:
-    """Check that a request that a full queue has refused would fit if the queue were empty.
+    """After a full queue has refused a request, check that the request would at least fit into the empty queue.
 
     Raises:
         TooLarge: the request has more jobs than the queue's ``max_tasks``, so it can never succeed.

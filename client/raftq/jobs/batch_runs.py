@@ -112,7 +112,8 @@ class BatchRun:
             self._call.leave(context, release(context.task, was_started=False))
             return None
         run = Run(self._function, context.task, context)
-        if commit := run.early_commit():  # the job has expired
+        # If the job has expired, commit that outcome and leave the job out of the call.
+        if commit := run.early_commit():
             self._call.leave(context, commit)
             return None
         return run

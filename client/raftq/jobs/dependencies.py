@@ -1,4 +1,7 @@
-"""Jobs as arguments of other jobs. The cluster waits until they have ended; the worker then reads their results."""
+"""Support passing a job as an argument of another job.
+
+The cluster blocks the receiving job until its argument jobs have ended. The worker then reads their results.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,7 @@
-"""Make the progress of a job or workflow read-only, because only an assignment is checked and stored."""
+"""Make the progress value of a job or workflow read-only.
+
+Progress is checked and stored only when it is assigned, so a change in place would be silently lost.
+"""
 
 from typing import Any, NoReturn
 

@@ -1,10 +1,11 @@
 """The retry policy for the requests that a worker makes while it holds a lease: retry until a node responds.
 
-A timeout says nothing about the lease, because the cluster extends leases after an outage. Giving up would discard work
-that is done, and repeat it. If the lease is lost, the next renewal says so, and the worker cancels the caller.
+A request that times out does not mean that the lease is lost, because the cluster extends leases after an outage.
+Giving up would discard finished work, which would then have to be repeated. If the lease really is lost, its next
+renewal fails, and the worker cancels the code that is retrying.
 
-``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and handle a full
-store. ``claims`` applies it to the request that gets the lease.
+The modules ``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and
+handle a full store. ``claims`` applies it to the request that gets the lease.
 """
 
 import logging

@@ -1,9 +1,10 @@
-"""Show a supervisor a worker's claims, and the deadlines of its running functions.
+"""Share a worker's claims and the deadlines of its running functions with its supervisor process.
 
-A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from saying so.
-Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also marks its row
-while it executes, and so do the tasks that it creates. The mark shows which function blocks the loop.
-Nothing shows which function holds the GIL, so that is known only if the function is alone in its process.
+A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from reporting
+the problem. Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also
+marks its row while it executes, and so do the tasks that it creates. The mark shows which function blocks the loop.
+There is no such mark for the GIL. So the supervisor can tell which function holds the GIL only if the worker runs just
+one function.
 
 Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
 worker, because only workers know the retry policies. If no worker is left, the leases expire. With the rows and the
@@ -44,7 +45,10 @@ SIZE_BYTES: Final = _ROWS_AT + MAX_ROWS * _ROW.size
 
 
 class Limit(NamedTuple):
-    """The timeout of a function during one claim of a task. ``step`` describes a step's attempt, in up to 100 bytes."""
+    """The timeout of a running function, with the task and the claim that it runs for.
+
+    If the function is a workflow step, ``step`` is a text of up to 100 bytes that identifies the attempt.
+    """
 
     task_id: str
     claims: int
@@ -176,7 +180,8 @@ class SharedState:
         memory = self._memory[_ROWS_AT:][rows.start * _ROW.size : rows.stop * _ROW.size]
         for deadline, _, limit in _ROW.iter_unpack(memory):
             if 0 < deadline < now:
-                with suppress(DecodeError):  # the worker is just rewriting this row
+                # Skip a row that cannot be decoded, which happens if the worker is rewriting it at this moment.
+                with suppress(DecodeError):
                     return msgpack.decode(limit, type=Limit)
         return None
 
@@ -188,7 +193,8 @@ class SharedState:
 
     @login.setter
     def login(self, login: Login) -> None:
-        data = msgpack.encode(login, enc_hook=os.fspath)  # a certificate may be a Path
+        # A certificate may be given as a Path, which msgpack cannot encode, so convert paths to strings.
+        data = msgpack.encode(login, enc_hook=os.fspath)
         self._memory[_LOGIN_AT : _LOGIN_AT + len(data)] = data
         self._header[_LOGIN_BYTES] = len(data)
 
@@ -326,5 +332,6 @@ class _Marked(Coroutine[Any, Any, Any]):
     def __await__(self) -> Any:
         return self
 
-    def __getattr__(self, name: str) -> Any:  # asyncio and anyio inspect a task's coroutine
+    # Forward other attributes to the wrapped coroutine, because asyncio and anyio inspect a task's coroutine.
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._work, name)

@@ -52,7 +52,7 @@ CANCELLED_PAUSE: Final = "1m"
 
 
 class StepCall(NamedTuple):
-    """How to call a step's function. This is the ``Command.action`` of a step."""
+    """How to call a step's function. The ``Command`` that represents the step holds this in its ``action``."""
 
     call: Callable[[], Any]
     is_async: bool
@@ -74,7 +74,7 @@ class CurrentStep:
     """The running step, from :func:`current_step`."""
 
     key: str
-    """An idempotency key: the same in each attempt of this step, also after a requeue, and in no other step."""
+    """An idempotency key that is unique to this step. It is the same in every attempt, even after a requeue."""
     attempt: int
     """The number of failed attempts before this one."""
     name: str
@@ -212,7 +212,8 @@ class Attempt:
             )
             self._limit = Limit(task.id, task.claims, timeout_s, "step", which)
             if which in task.err:
-                # This attempt has run in an earlier claim, until the supervisor killed the worker. Count a timeout.
+                # The task's error shows that this attempt has run before, and blocked its worker until the supervisor
+                # killed that worker. So fail the attempt as timed out instead of repeating it.
                 self._interrupt(error)
 
     def stop(self) -> None:
@@ -254,8 +255,8 @@ class Attempt:
         # ``_run`` catches every exception, so its task is cancelled only if it never started.
         is_unstarted = work.cancelled()
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
-        # Free the command and its result. Timers and connections that the step has created keep copies of its context,
-        # and so keep this attempt alive.
+        # Drop the command, so that its result can be freed. This attempt itself may stay in memory for long: timers and
+        # connections that the step has created still refer to it through context variables.
         del self._command
 
     def _end(self, event: wire.Event) -> None:
@@ -358,7 +359,8 @@ class Attempt:
 
     async def _check_size(self, size_bytes: int) -> None:
         """Raise ``TooLarge`` if the node would refuse a result."""
-        if size_bytes > wire.MAX_PAYLOAD_BYTES:  # every node accepts results up to this size
+        # Every node accepts results up to ``MAX_PAYLOAD_BYTES``, so ask for the node's limit only above that size.
+        if size_bytes > wire.MAX_PAYLOAD_BYTES:
             calls = calls_of(self._environment.services.client)
             # Ignore a cancellation, because the function has already succeeded.
             with suppress(asyncio.CancelledError):
@@ -423,7 +425,10 @@ class Attempt:
         return self._state
 
     def current_job(self) -> NoReturn:
-        """Raise MisuseError. A step has no final commit, so calls such as ``current_job().then`` would be lost."""
+        """Raise MisuseError, because ``current_job()`` is not available in a step.
+
+        Calls such as ``current_job().then`` take effect when a job commits, and a step has no such commit.
+        """
         raise MisuseError("a step has no current_job(): use current_step()")
 
     def current_jobs(self) -> NoReturn:
@@ -443,7 +448,8 @@ class Attempt:
         async with around_async(CurrentJob(self.state()), self._environment.middlewares):
             try:
                 result = await call()
-            except asyncio.CancelledError as error:  # middlewares see a timeout as an error
+            except asyncio.CancelledError as error:
+                # If a timeout has caused the cancellation, raise the TimeoutError, so that the middlewares see it.
                 is_timeout = isinstance(self._interruption, TimeoutError)
                 raise (self._interruption or error) if is_timeout else error from None
             await encode_without_blocking(self._encode_early, result)
@@ -504,7 +510,8 @@ class Attempt:
         return wire.Failed(self._command.number, store_error(error), was_undone=was_undone)
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
-        if self._on_end is not None:  # an abandoned attempt has already logged its failure
+        # Skip the log if the attempt has already ended. It was then abandoned as stuck, which logged its failure.
+        if self._on_end is not None:
             task = self._environment.context.task
             command = self._command
             # Log in a callback, so that a logging filter that raises cannot keep the attempt from ending.

@@ -1,4 +1,7 @@
-"""Encode the list of workers that a node publishes each second. Workers of one app share one copy of their queues."""
+"""Encode the list of workers that a node publishes each second.
+
+Workers of one app serve the same queues, so each distinct set of queue names is encoded only once.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -24,7 +27,7 @@ def encode_workers(workers: Iterable[WorkerStatus]) -> bytes:
 
 
 def decode_workers(data: bytes) -> tuple[WorkerStatus, ...]:
-    """Return the workers in their order. The result is empty if a later version has sent another format."""
+    """Decode the output of ``encode_workers``. Return () for an unknown format, as a newer raftq might send."""
     try:
         sets, rows = _decode(data)
         return tuple(

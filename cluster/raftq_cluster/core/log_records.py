@@ -1,8 +1,10 @@
 """Encode and decode the records of a task's logs (``tables/task_logs``). Pure.
 
+A record has this layout, where the numbers are sizes in bytes:
+
     record    type 1 | log time 8 | length of the body 4 | body
-    body      of an entry: value
-              of any other: the lengths of five strings, 4 each | name | id | sender | reason code | text | value
+    body      for the type ``ENTRY``: value
+              for other types: five string lengths, 4 each | name | id | sender | reason code | text | value
 
 Numbers are little-endian, and strings are UTF-8. This format is part of snapshots and exports.
 """
@@ -68,7 +70,7 @@ class LogRecord(NamedTuple):
 
 
 def encode(record: LogRecord) -> bytes:
-    """Return the bytes of a record. Their length is what the record adds to the size of the store."""
+    """Encode a record. The encoded length is what counts toward the store's size."""
     type_, at, body, *strings = record
     if type_ != ENTRY:
         encoded = [string.encode() for string in strings]

@@ -1,7 +1,7 @@
-"""Name the positions of fields, for code that reads a decoded operation, which consists of plain tuples.
+"""Constants for the positions of fields in operations, which are plain tuples after decoding.
 
-``INSERT_QUEUE`` is the position of ``Insert.queue``. They are literals, so that mypy knows the type of each field.
-A test compares them with the classes.
+For example, ``INSERT_QUEUE`` is the position of ``Insert.queue``. The positions are written as literals, so that mypy
+knows the type of each field. A test checks them against the operations' classes.
 """
 
 from typing import Final

@@ -3,9 +3,11 @@
 1. *Authenticate* the token (:meth:`AdmissionControl.admit`).
 2. *Charge* the connection to the token's quota (the same call).
 3. *Bound* the request before it is decoded: its size, its memory and its CPU time (:class:`RequestBody`).
-4. *Authorize*: step 1 returns the service restricted to the token's permissions, and a protocol gets no other.
+4. *Authorize*: step 1 returns the service restricted to the token's permissions, and protocol code has no access to the
+   unrestricted service.
 
-The text protocol has no message boundary outside its parser, so its connection does step 3 for the whole stream.
+In the text protocol, only parsing reveals where a request ends. So a text connection applies step 3 to its whole input
+stream, not to each request.
 
 An anonymous request, such as a health check or a sign-in, uses no memory that clients with tokens need. Its body is
 small, and ``connection_limits`` bounds the number of anonymous connections. Their CPU time comes from one budget
@@ -31,7 +33,7 @@ Charge: TypeAlias = Callable[[str], Refused | None]
 
 
 class AdmissionControl:
-    """Admits the requests of one server."""
+    """Authenticates the requests of one server, and enforces their quotas and size limits."""
 
     def __init__(self, authenticator: Authenticator) -> None:
         self.is_open: Final = authenticator.is_open

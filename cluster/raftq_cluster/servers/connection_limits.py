@@ -5,7 +5,8 @@ counts against the quota of that token, its tenant. When the limit is reached, a
 to free a slot, so that clients without a token cannot lock others out.
 
 A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own. While the
-node cannot serve, it also turns clients away, because a load balancer keeps established connections.
+node cannot serve, the sweep also closes connections, so that clients reconnect to another node. A load balancer does
+not move established connections by itself.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ class Timeouts(Protocol):
 
     @property
     def sweep_s(self) -> float:
-        """The interval between two sweeps, in seconds."""
+        """The interval between two checks of all connections' deadlines, in seconds."""
         ...
 
 
@@ -91,7 +92,7 @@ class ConnectionLimits(Generic[T]):
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
         self.initial_tenant: Final = None if requires_token else NO_TOKEN
-        """The tenant of a new connection."""
+        """The tenant of a new connection: None (unauthenticated) if clients need a token, otherwise ``NO_TOKEN``."""
         self._slots = Quota("max_connections", max_connections, "too many connections")
         self._unauthenticated: PendingConnections[LimitedConnection] = PendingConnections()
         self._served: set[LimitedConnection] = set()
@@ -112,7 +113,7 @@ class ConnectionLimits(Generic[T]):
         return 2 * self.served > self._slots.total
 
     def warnings(self) -> list[str]:
-        """Return a warning if the limit has recently refused a connection."""
+        """Return a warning if a connection was recently refused because there were too many."""
         if time.monotonic() >= self._warns_until_s:
             return []
         return [
@@ -183,7 +184,7 @@ class ConnectionLimits(Generic[T]):
             connection.turn_away()
 
     def start_sweeps(self) -> None:
-        """Run a sweep now, and then every ``sweep_s`` seconds."""
+        """Check the deadlines of all connections now, and then every ``sweep_s`` seconds."""
         loop = asyncio.get_running_loop()
         # Schedule the next sweep first, so that an exception in this sweep does not stop all later ones.
         self._timer = loop.call_later(self.timeouts.sweep_s, self.start_sweeps)

@@ -1,8 +1,8 @@
 """Generate task ids: a random prefix that changes at each start of the node, a counter, and a random suffix.
 
 The prefix has 60 random bits, so two nodes practically never share it. The suffix keeps a client that has seen some ids
-from guessing others, to learn of their tasks or to make their inserts fail by using them first. Ids are generated in
-blocks, which is several times as fast as generating completely random ones.
+from guessing others. With a guessed id, a client could discover another client's task, or make an insert fail by taking
+the id first. Ids are generated in blocks, which is several times as fast as generating completely random ones.
 """
 
 import os

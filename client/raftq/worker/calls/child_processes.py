@@ -1,4 +1,7 @@
-"""End the processes that handlers have started, so that none keeps working beside the next run of a released task."""
+"""End the child processes that handlers have started.
+
+Otherwise such a process could still be working on a released task when another worker runs that task again.
+"""
 
 import asyncio
 import os

@@ -106,7 +106,10 @@ def with_versions(operations: Operations, versions: dict[str, int]) -> Modificat
 
 
 def _update_own_change(change: Change, version: int, unwritten: Contents, log: str) -> Change:
-    """Update a change of the worker's own task. If the change sets no time, the task becomes ready at once."""
+    """Prepare a change of the task that the worker holds: set the current version, and add the unwritten contents.
+
+    If the change sets no time, delay or lease, it gets a delay of 0, so that the task becomes ready at once.
+    """
     sets_time = (change.at, change.delay_ms, change.lease_ms) != (None, None, None)
     return replace(
         change,
@@ -175,7 +178,7 @@ def release(
 
 
 def release_cancelled(task: Task) -> Completion:
-    """Release a cancelled task instead of committing its handler's outcome. The node then ends it."""
+    """Release a cancelled task instead of committing its handler's outcome. The node then ends the task."""
     return Completion(kind="lost", modification=Modification(changes=[task.change(delay=0)]))
 
 

@@ -81,7 +81,8 @@ class Maintenance:
                 failure.clear()
             except (*FAILURES, StartError) as error:
                 failure.note(error_message(error))
-            except BackendError:  # caused by an outage or an import, which are reported elsewhere
+            except BackendError:
+                # Do not warn of this error. Its cause is an outage or an import, and both are reported elsewhere.
                 failure.clear()
 
     def _interval_s(self) -> float:

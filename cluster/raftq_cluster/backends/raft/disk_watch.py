@@ -20,11 +20,11 @@ from raftq_cluster.backends.raft.storage.store import DurableLog
 # The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on
 # a busy hard disk.
 SLOW_SYNC_S: Final = 0.25
-# A disk is stalled if a sync runs longer than this, and also ``OUTLIER_FACTOR`` times as long as the latest syncs of a
-# majority of the voters.
+# A disk is stalled if a sync takes longer than this many seconds, and the disk is also much slower than the other
+# voters' disks (see ``OUTLIER_FACTOR``).
 SYNC_STALL_S: Final = 0.5
-# A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
-# a factor of up to three, because a sync covers up to three files.
+# A disk is an outlier if its sync takes this many times as long as the syncs of a majority of the voters. The factor
+# must exceed three: a sync covers one to three files, so even equally fast disks can differ that much.
 OUTLIER_FACTOR: Final = 4
 # On slow disks, timeouts are extended by this multiple of the majority's sync time. A write can take four syncs: two
 # for the previous entry and two for its own, because each entry may first have to wait for a running sync.
@@ -52,7 +52,8 @@ class DiskWatch:
         self._statuses = statuses
         self._is_eligible = is_eligible
         self.is_stuck = False  # True while this node applies no entries because its disk is full
-        self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
+        # While most voters have slow disks, this is how long a majority of them needs for a sync. Otherwise it is 0.
+        self.slow_sync_ms = 0
         disk.on_synced = self._on_synced
 
     def _on_synced(self) -> None:
@@ -63,7 +64,9 @@ class DiskWatch:
         """
         last_s = self._disk.last_sync_s
         if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:
-            return  # no report is needed: this disk is still much faster than any stalled leader's
+            # This disk is still much faster than a stalled disk, so a transfer of leadership to this node would do no
+            # harm. The peers need no early report.
+            return
         reported_s = self._statuses.sync_times.last_ms / 1_000
         if last_s > 2 * reported_s:
             self._record_sync_times()
@@ -80,7 +83,8 @@ class DiskWatch:
         ``lacks_snapshot``: this node needs a snapshot for which it has no space.
         """
         self._record_sync_times()
-        # Only completed syncs extend the timeouts, so that requests still fail in time if all disks stall.
+        # Extend the request timeouts according to how long completed syncs took. Ignore syncs that are still running:
+        # if all disks hang, they would keep extending the timeouts.
         majority_s = self._statuses.majority_sync_s(with_running=False)
         self._engine.disk_allowance_s = min(int(ALLOWANCE_SYNCS * majority_s), MAX_ALLOWANCE_S)
         sync_s = self._disk.sync_s()
@@ -90,13 +94,15 @@ class DiskWatch:
         is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
         lacks_space = lacks_snapshot or self._engine.consensus.lacks_disk_space
         self.is_stuck = is_started and self._is_follower() and lacks_space
-        # Act on a single bad reading, because a needless transfer to a node with a fast disk is cheap.
+        # Transfer leadership after just one bad measurement. A false alarm costs little, because the new leader has a
+        # fast disk.
         if self._statuses.is_full or (is_long and is_outlier):
             self._transfer_leadership(is_stalled=is_long)
 
     def _report_slow_disks(self, majority_s: float) -> None:
         was_slow = self.slow_sync_ms > 0
-        is_slow = majority_s >= (SLOW_SYNC_S / 2 if was_slow else SLOW_SYNC_S)  # hysteresis
+        # Once the disks count as slow, halve the threshold, so that the warning does not flap.
+        is_slow = majority_s >= (SLOW_SYNC_S / 2 if was_slow else SLOW_SYNC_S)
         self.slow_sync_ms = int(majority_s * 1_000) if is_slow else 0
         if is_slow and not was_slow:
             _log.warning(

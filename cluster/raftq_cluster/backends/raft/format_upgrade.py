@@ -25,7 +25,7 @@ class FormatUpgrade:
         self._statuses = statuses
 
     def checked_target(self) -> int:
-        """Return the newest format that any member reads, after checking that the cluster may switch to it.
+        """Return the newest log format that at least one member can read. Check that the cluster may switch to it.
 
         Raises:
             RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable or cannot read the newest
@@ -51,7 +51,8 @@ class FormatUpgrade:
 
         Pass the result of ``checked_target``. Raises ``RpcError``.
         """
-        if log_format <= self._engine.log_format:  # appended already, though perhaps not applied
+        # Do nothing if the upgrade's entry is already in the log, even if it has not been applied yet.
+        if log_format <= self._engine.log_format:
             return
         try:
             index = self._engine.append_config(format_command(log_format))

@@ -13,7 +13,8 @@ from typing import Final
 
 from raftq_cluster import platforms
 
-SLEW_DIVISOR: Final = 100  # log time corrects its error by at most 1/100 of the elapsed time
+# Log time is adjusted gradually toward the wall clock, by at most 1/100 of the elapsed time.
+SLEW_DIVISOR: Final = 100
 _NS_PER_MS: Final = 1_000_000
 
 

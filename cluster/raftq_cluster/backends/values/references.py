@@ -1,4 +1,7 @@
-"""Find the references to values on disk in outcomes, query results and snapshot records, and replace them. Pure."""
+"""Find and replace references, which stand in for values that are stored on disk. Pure.
+
+References occur in outcomes, query results and snapshot records.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
@@ -42,7 +45,7 @@ def _collect(items: Iterable[Any], found: list[Reference]) -> None:
 
 
 def replace_in_result(result: Any, replace: Replace) -> Any:
-    """Return a copy of nested tuples and lists, in which the references of rows are replaced."""
+    """Copy a result of nested tuples and lists, applying ``replace`` to each reference in its task and chunk rows."""
     kind = type(result)
     if kind is TaskRow:
         return _new(TaskRow, _replaced(result, replace))
@@ -56,7 +59,7 @@ def replace_in_result(result: Any, replace: Replace) -> Any:
 
 
 def in_records(records: Iterable[Record]) -> list[Reference]:
-    """Return the references in the records of tasks and chunks, in order."""
+    """Return the references to on-disk values that these snapshot records contain, in order."""
     found: list[Reference] = []
     for record in records:
         if record[0] in TASK_KINDS:

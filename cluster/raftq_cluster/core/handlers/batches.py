@@ -1,15 +1,15 @@
-"""Form a batch: several tasks of one queue that a claim takes together, and that count as one toward its limits.
+"""Form a batch: several tasks of one queue that are claimed together, and count as one task toward the queue's limits.
 
-A batch is *due* when ``batch_size`` tasks may run, or the oldest of them has been ready for ``batch_wait_ms``
-(``Queue.batch_due_ms``). Until then they are ordinary ready tasks. The rule in ``tables/groups`` chooses the members.
+A batch is *due* when ``batch_size`` tasks may run, or when the oldest of them has been ready for ``batch_wait_ms``
+(``Queue.batch_due_ms``). Until then they are ordinary ready tasks. ``tables/groups`` describes which tasks are chosen.
+The only record of a batch is an id in the field ``batch`` of each member, which is cleared when the lease ends.
 
-Nothing is stored for a batch but a number in the field ``batch`` of its members, which is cleared when their leases
-end.
+To find the task that makes a batch fail, a task can be restricted to smaller batches. That happens if a worker sets the
+task's ``max_batch``, or if the task's leases keep expiring. If the batch being formed is already too large for such a
+task, the result depends on the queue's order:
 
-A task can be restricted to smaller batches, to isolate the task that makes a batch fail. The restriction comes from its
-``max_batch``, which a worker sets, or from its expired leases. In a sorted order, the batch ends before a task that
-does not fit, which then begins the next one. In random order, that task displaces other members, because it might
-otherwise never come first.
+- In a sorted order, the batch ends there, and the task begins the next batch.
+- In random order, other members are put back until the task fits. Otherwise the task might never be claimed.
 """
 
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES

@@ -1,8 +1,11 @@
-"""Keep clients from writing schedules. ``service/schedules`` says what the tasks in ``APP/raftq-schedules`` mean.
+"""Keep clients from writing directly to the tasks that store schedules.
 
-Nodes enqueue a schedule's runs without a token, so its permissions are checked when it is written. Only operations with
-``RequestHeader.is_scheduler`` may therefore insert, change, move or claim such a task. Any client with the permissions
-may read and delete one, so that erasing a tenant needs no special case.
+These tasks are in the queues ``APP/raftq-schedules``; ``service/schedules`` describes them. Nodes enqueue a schedule's
+runs without an access token, so permissions must be checked earlier, when the schedule is written. A direct write would
+bypass that check. Therefore:
+
+- Only an operation with ``RequestHeader.is_scheduler`` may insert, change, move or claim such a task.
+- Reading and deleting need only the usual permissions, so that erasing a tenant needs no special case.
 """
 
 from collections.abc import Sequence

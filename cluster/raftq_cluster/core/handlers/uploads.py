@@ -49,7 +49,10 @@ def add_part(state: State, operation: op.UploadPart) -> Outcome:
 
 
 def assemble(state: State, operation: op.Uploaded) -> Any:
-    """Remove an upload, and return its operation as it was before ``split``; or ``Refused`` if parts are missing."""
+    """Rebuild the operation that ``split`` took apart, and remove its uploaded parts from the state.
+
+    Return ``Refused`` if parts are missing.
+    """
     _, id_, sizes, rest = operation
     upload = state.uploads.take(id_)
     if upload.size_bytes != sum(sizes):
@@ -69,7 +72,7 @@ def _map_bytes(item: Any, replace: Callable[[bytes], bytes]) -> Any:
 
 
 class _Reader:
-    """Reads the concatenation of byte strings, and copies each byte once."""
+    """Reads several byte strings as one stream. It does not join them first, so each byte is copied only once."""
 
     def __init__(self, strings: Sequence[bytes]) -> None:
         self._views = deque([memoryview(string) for string in strings])

@@ -81,7 +81,10 @@ class IncrementalDigest:
                 break
 
     def add_loaded(self, records: list[Record]) -> None:
-        """Hash the records of ``unloaded``, with bytes in place of their references, and empty that list."""
+        """Hash the records that were set aside in ``unloaded`` because their values were on disk, and clear that list.
+
+        ``records`` are those same records, after the caller has loaded their values.
+        """
         for record in records:
             self._add(record)
         self.unloaded = []
@@ -141,7 +144,8 @@ def canonical_bytes(value: Any) -> bytes:
     """Encode a value unambiguously, so that different values have different bytes."""
     if value is None:
         return b"n"
-    if isinstance(value, int):  # includes bool, because True == 1 in the state as well
+    # A bool is encoded as an int, because states that differ only in True versus 1 are equal.
+    if isinstance(value, int):
         return b"i%d;" % value
     if isinstance(value, str):
         text = value.encode()

@@ -7,9 +7,9 @@ Existing tasks can still be claimed, renewed and finished, until the table reach
 Each access token has its own keys; see ``record_key``. A token that does not have all permissions has a quota: half of
 ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
 
-SQS clients send a key with every message and never acknowledge it. So a record with the fingerprint ``DEDUPLICATE`` has
-no outcome, and expires at a full second. All such records with the same token and second are then equal, and share one
-object.
+SQS clients send a key with every message and never acknowledge it. Their records, which have the fingerprint
+``DEDUPLICATE``, must therefore be small. They store no outcome, and their expiry is rounded to a whole second. All such
+records with the same token and expiry are then equal, and share one object.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -49,7 +49,8 @@ FINGERPRINT_BYTES: Final = 8
 _STAR: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
 _SHARED_RECORD_BYTES: Final = 130  # the estimate per key if several keys share one record
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+# Creating a named tuple with ``_new(cls, fields)`` is twice as fast as ``cls(*fields)``.
+_new: Final = tuple.__new__
 
 
 def record_key(key: str, token: str) -> str:
@@ -83,7 +84,7 @@ class IdempotencyRecord(NamedTuple):
 
 
 class Block:
-    """Records by their keys, the oldest first."""
+    """A part of the idempotency table: records by key, oldest first. Snapshots copy the table block by block."""
 
     __slots__ = ("epoch", "records")
 
@@ -98,7 +99,7 @@ class Block:
 
 
 class IdempotencyTable:
-    """All keys, the oldest first."""
+    """All idempotency keys and their records, oldest first."""
 
     __slots__ = (
         "_block_of",
@@ -132,7 +133,10 @@ class IdempotencyTable:
         return None if block is None else block.records[key]
 
     def refusal(self, operation: Operation, header: RequestHeader) -> Refused | None:
-        """Return a refusal if there is no capacity for an operation's key. New work is refused before other work."""
+        """Return a refusal if there is no room to store the operation's idempotency key.
+
+        Operations that only insert have lower limits, so that existing tasks can still be finished.
+        """
         if header.ceilings and (refused := self._over_share(operation, header)):
             return refused
         if self.size_bytes < MAX_KEY_BYTES // 2:
@@ -151,9 +155,11 @@ class IdempotencyTable:
     def _over_share(self, operation: Operation, header: RequestHeader) -> Refused | None:
         """Return a refusal if an access token exceeds its share of the node's memory for idempotency keys.
 
-        This check protects small nodes, for which ``MAX_KEY_BYTES`` is too high. For new work, a token may use as much
-        memory as is still free, so at most half. For work in progress, it may use three times the free memory, and
-        always at least 1/256 of the total.
+        This check protects small nodes, for which ``MAX_KEY_BYTES`` is too high. The share depends on the operation:
+
+        - An operation that starts new work is refused if the token holds more memory than is still free.
+        - Any other operation is refused only if the token holds more than three times the free memory, and also more
+          than 1/256 of the total.
         """
         max_bytes = Ceilings(*header.ceilings).max_key_bytes
         if max_bytes is None:
@@ -178,7 +184,7 @@ class IdempotencyTable:
         self.restore(key, _new(IdempotencyRecord, record))
 
     def restore(self, key: str, record: IdempotencyRecord) -> None:
-        """Append a record under an unused key, as the newest one. A snapshot's records must keep their order."""
+        """Append a record under an unused key. When loading a snapshot, call this in the order of its records."""
         block = self._last
         if len(block.records) >= BLOCK_RECORDS:
             block = self._last = self._add_block()
@@ -257,7 +263,7 @@ class IdempotencyTable:
         return [self._block_of, *[{block: None} for block in self._blocks]]
 
     def free_memory(self) -> None:
-        """Free all records in this call, because the whole state is dropped. The table is unusable afterwards."""
+        """Free the memory of all records now. Call this only when discarding the state: the table becomes unusable."""
         while self._block_of:
             self._block_of.popitem()
         while self._blocks:

@@ -35,7 +35,10 @@ class NumberedQueues:
         return len(self.kept)
 
     def get(self, name: str) -> tuple[int, bool] | None:
-        """Return a queue's next serial and whether TaskQ created it, or None if the queue is not kept."""
+        """Return an empty queue's next integer task id, and whether the queue was created through TaskQ's protocol.
+
+        Return None if the queue is not in ``kept``.
+        """
         return self.kept.get(name)
 
     def keep(self, name: str, next_serial: int, made_by_taskq: bool) -> None:
@@ -50,16 +53,20 @@ class NumberedQueues:
         kept = self.kept.pop(name, None)
         if kept is not None:
             return kept
-        next_serial = max(1, self.first_serials.of(name))  # ``of`` is 0 for an unused slot
+        # Serials start at 1, but ``first_serials.of`` returns 0 if it has no record for this name.
+        next_serial = max(1, self.first_serials.of(name))
         return next_serial, made_by_taskq
 
     def fold(self) -> None:
-        """Merge the oldest queues beyond ``MAX_KEPT`` into the hashed slots of ``first_serials``."""
+        """Shrink ``kept`` toward ``MAX_KEPT`` queues, by passing its oldest queues to ``fold_queue``."""
         for _ in range(min(MAX_FOLDS_PER_ENTRY, len(self.kept) - MAX_KEPT)):
             self.fold_queue(next(iter(self.kept)))
 
     def fold_queue(self, name: str) -> None:
-        """Stop keeping a queue, and remember only a lower bound for its next serial."""
+        """Remove a queue from ``kept``, and record its next serial in a hash slot that it shares with other queues.
+
+        If the queue is used again, it may skip some serials (integer task ids), but never repeats one.
+        """
         next_serial, _ = self.kept.pop(name)
         # ``end`` expects the last serial that was used, and adds 1 itself.
         self.first_serials.end(name, next_serial - 1)

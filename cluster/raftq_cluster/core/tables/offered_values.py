@@ -38,7 +38,7 @@ class SideValue:
 
 
 def side_value_id(task_id: str, name: str) -> str:
-    """Return the name by which value files and other nodes know a job's header or result."""
+    """Return the id of a job's header or result, as used in value files and in requests to other nodes."""
     return f"{task_id} {name}"
 
 

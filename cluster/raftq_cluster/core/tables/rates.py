@@ -16,18 +16,25 @@ WAKE_MS: Final = 10
 
 
 class Rate(NamedTuple):
-    """One token every ``spacing_us``. The bucket holds ``capacity`` tokens: the ``burst``, or one second's worth."""
+    """The parameters of a token bucket, which gains one token every ``spacing_us`` and holds at most ``capacity``.
+
+    The capacity is the ``burst`` setting, or by default one second's worth of tokens.
+    """
 
     spacing_us: int
     capacity: int
-    wake_step_ms: int  # waiting claims are woken at multiples of this
+    # The time at which waiting claims are woken is rounded up to a multiple of this.
+    wake_step_ms: int
 
     def tokens(self, empty_at_us: int, now_ms: int) -> int:
         """Return how many tasks may be handed out now."""
         return min((now_ms * 1_000 - empty_at_us) // self.spacing_us, self.capacity)
 
     def is_bottleneck(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether the rate limits the throughput: the bucket is at most half full, rounded up."""
+        """Return whether the rate limit is what holds tasks back, judged by the bucket being at most half full.
+
+        For an odd capacity, the half is rounded up.
+        """
         return (now_ms * 1_000 - empty_at_us) // self.spacing_us <= (self.capacity + 1) // 2
 
     def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
@@ -58,9 +65,10 @@ class Rate(NamedTuple):
 
 
 def parse_rate(text: str, burst: int | None = None, *, is_capped: bool = False) -> Rate:
-    """Parse ``100/s``, ``20/m`` or ``5000/h``. The interval is rounded up, so the average rate is never too high.
+    """Parse a rate such as ``100/s``, ``20/m`` or ``5000/h``.
 
-    With ``is_capped``, the ``burst`` can only make the bucket smaller than its default.
+    The interval between tokens is rounded up, so the average rate is never too high. ``burst`` is the bucket's
+    capacity, which defaults to one second's worth of tokens. If ``is_capped``, the capacity cannot exceed that default.
     """
     count, unit = text.split("/")
     number = int(count)

@@ -1,9 +1,15 @@
-"""Index workflows by function and age, so that a page of their list costs the same however many there are.
+"""Index workflows by function and age, so that listing one page takes the same time however many workflows exist.
 
-The index is derived from the tasks, so snapshots do not contain it, and no operation reads it. Each workflow is in one
-*section* of its function: that of its queue's role, or ``AWAITS_SIGNAL`` if its status names signals, or
-``AWAITS_DROPPED`` if it has dropped one of them. So an entry takes only a pointer, and the few workflows that have
-failed or wait for a person are found without a scan of the others.
+The index is derived from the tasks, so snapshots do not contain it. Operations in the log never read it.
+
+Each function has several sorted lists, called *sections*. A workflow is in exactly one of them:
+
+- ``AWAITS_DROPPED``, if it waits for a signal whose last value was not accepted because of a wrong type.
+- ``AWAITS_SIGNAL``, if it waits for signals and the first case does not apply.
+- Otherwise, the section named after the role of its queue, such as "work".
+
+So the index needs only one pointer per workflow. The few workflows that have failed or wait for a signal can be found
+without scanning the others.
 """
 
 from collections.abc import Iterator, Sequence

@@ -44,7 +44,7 @@ class ClientDeadlines:
         self._read_deadline_s = self._close_deadline_s = now_s + self._timeouts.linger_s
 
     def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
-        """Record how much of an incomplete request has arrived, and extend its deadline unless it has stalled."""
+        """Record how much of an incomplete request has arrived. Extend its deadline unless the client has stalled."""
         # A request below ``COUNTED_BYTES`` never times out, because it does not count against the node's memory quota.
         is_large = incomplete_bytes >= COUNTED_BYTES
         # A request does not count as stalled while the node has paused reading, because the client is not to blame.
@@ -57,7 +57,8 @@ class ClientDeadlines:
         """Record the size of the write buffer, and extend a deadline if the client has made progress."""
         before_bytes, self._unread_bytes = self._unread_bytes, unread_bytes
         if unread_bytes and (not before_bytes or unread_bytes < before_bytes):
-            # Replies have begun to pile up, or the client has read some since the last sweep.
+            # Restart the read timeout: either replies have just begun to pile up, or the client has read some of them
+            # since the last check.
             self._read_deadline_s = now_s + self._timeouts.unread_s
         elif before_bytes and not unread_bytes:
             # The client has just read all replies. If the node is waiting for the client to close, restart that
@@ -75,7 +76,10 @@ class ClientDeadlines:
         return None
 
     def must_abort(self, now_s: float, *, is_lingering: bool) -> bool:
-        """Return whether the client has failed to read its replies in time, or to close a lingering connection."""
+        """Return whether the client has missed its deadline to read its replies, or to close the connection.
+
+        ``is_lingering`` means that the node has written its last reply and waits for the client to close.
+        """
         if self._unread_bytes:
             return now_s >= self._read_deadline_s
         return is_lingering and now_s >= self._close_deadline_s

@@ -8,8 +8,8 @@ from typing import Final
 
 # How many requests of one connection start in one event loop iteration. This is a few milliseconds of work.
 MAX_BATCH_REQUESTS: Final = 1_024
-# A batch is *long* if starting it takes more CPU time than this. Its connection then starts smaller batches,
-# round-robin with other clients.
+# If starting a batch of requests takes more CPU time than this, the connection switches to smaller batches, and takes
+# turns with other clients.
 LONG_BATCH_S: Final = 0.002
 # After a batch exceeds ``LONG_BATCH_S``, its connection starts more requests only while fewer than this many are in
 # flight. Two is enough to read one request while the previous request is written to the log.
@@ -26,9 +26,9 @@ MAX_CONCURRENT_QUERIES: Final = 16
 WRITE_HIGH_BYTES: Final = 256 * 2**10
 # Replies are rendered in groups of this many. After each group, the connection checks whether it has enough to write.
 REPLIES_PER_CHUNK: Final = 16
-# A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
-# that small requests need no counting. An incomplete request of at least this size has a deadline,
-# ``Timeouts.unsent_s``.
+# This size has two uses. First, a connection's buffered request bytes are rounded down to a multiple of it before they
+# count against the node's memory limit, so small requests are not counted at all. Second, an incomplete request can
+# time out (``Timeouts.unsent_s``) only once it has reached this size.
 COUNTED_BYTES: Final = 16 * 2**10
 # All connections of one token share a limit on the memory for unread replies (``service.quotas.tenants``). While it is
 # reached, a connection checks this often whether it can write again.

@@ -24,7 +24,7 @@ _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
 class _Limit(NamedTuple):
-    """A node's setting that limits the size of the tasks."""
+    """A node's limit on the total size of all stored tasks, and how much of it is used."""
 
     resource: str  # "memory" or "database"
     flag: str

@@ -104,9 +104,15 @@ def _finish(future: asyncio.Future[bool], by_event: bool) -> None:
 class EventFeed:
     """The :class:`~raftq_cluster.backends.api.EventListener` of a node. Use it from one event loop only.
 
-    It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
-    of callers: ``watches`` of single tasks, and readers, which follow all events. A reader's search of the window
-    blocks the event loop, so ``scheduler`` admits one at a time. Events for the job history go to ``history``.
+    It passes the backend's events on to:
+
+    - ``window``, which stores the recent events;
+    - ``rates``, which counts them;
+    - ``watches``, which wakes the callers that wait for a single task;
+    - ``history``, if the events are for the job history.
+
+    It also wakes the *readers*, the callers that follow all events. Searching the stored events blocks the event loop,
+    so ``scheduler`` lets only one reader search at a time.
     """
 
     def __init__(self, readers_limit: Quota, history: History) -> None:
@@ -155,7 +161,10 @@ class EventFeed:
         await self._history.flush()
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
-        """Record progress and wake watchers. ``ids`` names the tasks whose logs have grown, and the written docs."""
+        """Record that tasks have made progress, and wake the callers that wait for their logs.
+
+        ``ids`` names the tasks whose logs have grown. It also names the docs that were written.
+        """
         self.rates.tally.note_progress(now_ms, ids)
         self.watches.wake_log_readers(ids)
 

@@ -97,13 +97,16 @@ def _post_of(document: wire.Post, path: str) -> op.Post:
 
 
 def check_payload(text: bytes, field: str) -> None:
-    """Refuse a signal or a stream's chunk that is too large or too deep. Raises as :func:`log_parts_of`."""
+    """Refuse a signal's value or an output chunk if its JSON is too large or nested too deeply.
+
+    Raises the same errors as :func:`log_parts_of`.
+    """
     _check_size(text, "max_payload_bytes", MAX_PAYLOAD_BYTES, field)
     check_payload_nesting(text, field)
 
 
 def check_payload_nesting(text: bytes, field: str) -> None:
-    """Refuse JSON that is too deep for a journal. Raises as :func:`log_parts_of`."""
+    """Refuse JSON that is nested too deeply for a workflow's journal. See :func:`log_parts_of` for the errors."""
     try:
         check_nesting(text, MAX_PAYLOAD_NESTING)
     except MalformedError as error:
@@ -141,9 +144,9 @@ def job_header_of(header: Raw, path: str, limits: Limits) -> bytes:
 
 
 def kept_result_of(result: Raw, path: str, limits: Limits) -> bytes:
-    """Validate and return the result of a job that moves into a done queue.
+    """Validate and return the result of a job that moves into a done queue, where clients can read the result.
 
-    Unlike :func:`result_of`, this refuses an invalid result, because clients will read it. Raises as
+    An invalid result is refused, whereas :func:`result_of` replaces it by a placeholder. Raises the same errors as
     :func:`log_parts_of`.
     """
     return _object_of(result, f"{path}.result", limits.max_value_bytes)

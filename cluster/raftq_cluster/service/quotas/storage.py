@@ -1,18 +1,20 @@
 """Tell the state machine which storage limits apply to an operation. ``core.handlers.ceilings`` enforces them.
 
-Stored data outlives tokens, and moves between queues under other tokens than the one that inserted it. So it is charged
-to its prefix, the first segment of its queue or namespace. Three rules apply on a node with tokens:
+Stored data cannot be charged to the access token that inserted it: the data outlives that token, and other tokens can
+move it. So data is charged to its *prefix*, the first segment of the name of its queue or namespace. Three rules apply
+on a node with tokens:
 
 - *Share*: a prefix can use 7/8 of the capacity that the other prefixes leave, as in ``quotas.tenants``.
 - *Reserve*: part of the capacity is kept for operators, whose token has all permissions. No share limits them.
 - *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
 
 Idempotency keys and the receipts of signals take memory too. They belong to tokens, so each token has a share of them,
-and operators a reserve. ``effects`` says what an operation can store.
+and a part is reserved for operators. ``effects`` says what an operation can store.
 
-Memory and disk use differ between nodes, so the state machine cannot know them. This module translates what is free
-into a logical size, and puts that into the operation's header. It omits a limit that even all requests in flight
-together cannot reach, so that the checks cost nothing while the store has plenty of room.
+Memory and disk use differ between nodes, so the state machine cannot know them. This module converts this node's free
+space into a limit on the data size that the state machine counts, and puts that limit into the operation's header. A
+limit is omitted if all requests in flight together could not reach it. So the checks cost nothing while the store has
+plenty of room.
 """
 
 from bisect import bisect_left
@@ -125,7 +127,10 @@ class StorageQuotas:
         return _clamp(size_bytes) if self.is_enabled else None
 
     def with_ceilings(self, operation: Any, limits: Sequence[StoreLimit] = ()) -> op.Operation:
-        """Add the applicable quotas to an operation's header. If the operation can store data, add ``limits`` too."""
+        """Add the storage quotas that apply to an operation to its header, for the state machine to enforce.
+
+        If the operation can store data, also add ``limits``, the limits of the whole store.
+        """
         effects = EFFECTS.get(operation[KIND])
         if effects is None:  # an internal operation of the node, to which no quota applies
             return operation  # type: ignore[no-any-return] # any operation
@@ -192,5 +197,5 @@ class StorageQuotas:
 
 
 def _clamp(number: int) -> int:
-    """Return the nearest number that the log can store."""
+    """Clamp a number to the range that a log entry can store."""
     return max(-MAX_NUMBER, min(number, MAX_NUMBER))

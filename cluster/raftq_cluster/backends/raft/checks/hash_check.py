@@ -33,8 +33,9 @@ SEND_IDLE_S: Final = 1.0
 # When hashes differ, a node asks all members for theirs (an inquiry). It waits this long for their replies, and starts
 # at most one inquiry in this time.
 INQUIRY_S: Final = 1.0
-# How long an inquiry waits for a voter that is connected but has not replied. It is worth waiting longer: without a
-# majority the leader's hash wins, so a healthy node would stop if the leader has diverged.
+# How long to wait for the hash of a voter that is connected but has not replied yet. This is longer than ``INQUIRY_S``,
+# because a missing reply can do harm: if no hash has a majority, the leader's hash counts as correct. A healthy node
+# would then stop even if it is the leader that has diverged.
 SLOW_VOTER_S: Final = 5.0
 
 
@@ -43,7 +44,7 @@ class _Inquiry(NamedTuple):
 
     entry: int
     machine: Machine  # this node's state machine when the inquiry began
-    reported: dict[str, int]  # by member id
+    reported: dict[str, int]  # member id -> the hash that it has reported
 
 
 class HashCheck:
@@ -88,7 +89,10 @@ class HashCheck:
         return self.verified_index if node == self._me else self.verified.get(node, 0)
 
     def applied(self) -> None:
-        """Handle the hashes and requests that waited for the entries just applied, and send our hash if it is due."""
+        """Call this after applying entries. Handle the peers' messages that were deferred until these were applied.
+
+        Also send our hash to the peers if it is due.
+        """
         if self._pending_hashes or self._pending_requests:
             self._handle_pending()
         if self._monotonic() - self._sent_s >= SEND_S:
@@ -136,7 +140,8 @@ class HashCheck:
         if message.entry <= self._applier.index:
             self._compare(peer, message)
         else:
-            # Keep the peer's oldest hash, because a node that lags far behind would never reach the newest one.
+            # We have not applied that entry yet, so compare later. Do not replace a hash that is already pending: if
+            # this node lags, it would then never reach the index of the pending hash.
             self._pending_hashes.setdefault(peer, message)
 
     def _compare(self, peer: str, message: AppliedHash) -> None:
@@ -153,7 +158,10 @@ class HashCheck:
     # --- finding the diverged node ----------------------------------------------------------------
 
     def _start_inquiry(self) -> None:
-        """Ask all members for their hash at our applied index. Any earlier difference still shows at that index."""
+        """Ask all members for their hash at our applied index.
+
+        Hashes are chained, so a difference that began at an earlier index also shows at this one.
+        """
         index = self._applier.index
         machine = self._applier.machine
         self._inquiry = _Inquiry(index, machine, reported={self._me: machine.applied_hash})

@@ -104,7 +104,10 @@ def majority_of(count: int) -> int:
 
 
 def apply_change(current: Members, change: Change) -> Members | ChangeRefused:
-    """Return the member list after a change, sorted by id, or a refusal. It equals ``current`` if nothing changes."""
+    """Return the member list after a change, sorted by id, or a refusal.
+
+    If the change has no effect, the returned list equals ``current``.
+    """
     return _CHANGES[type(change)](current, change)
 
 

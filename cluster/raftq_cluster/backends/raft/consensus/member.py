@@ -1,11 +1,16 @@
-"""Raft between this node and its peers: the library's core, and what raftq adds to make it safe.
+"""Run Raft between this node and its peers.
 
-``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. Decision 1 in
-``cluster/decisions`` lists what is fixed here. Each round of the engine calls ``tick`` and then ``send_round``.
-Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and the read ``round`` (see ``read_index``).
+The *core* is the Raft implementation of the library PySyncObj. ``Consensus`` wraps it and adds the safety checks that
+it lacks, which decision 1 in ``cluster/decisions`` lists. Each message from a peer is checked before the core gets it.
+In each iteration of its loop, the engine calls ``tick`` and then ``send_round``.
 
-    message --> check --> core --> to send --.--> entries, read rounds: at once
-                                             '--> acknowledgements, votes: when they are on disk
+Outgoing messages are sent at different times:
+
+- Log entries, and the heartbeats that confirm reads, are sent at once.
+- Acknowledgements and votes are sent only when the entries or the vote are on disk.
+
+A follower's reply repeats two numbers from the leader's message: ``epoch`` (see ``replication``) and ``round`` (see
+``read_index``).
 """
 
 from collections.abc import Callable
@@ -59,7 +64,7 @@ class Consensus:
         self._monotonic = environment.monotonic
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
-        self.lacks_disk_space = False  # the leader's last entries were dropped for lack of space
+        self.lacks_disk_space = False  # True if our disk had no room for the latest entries
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -78,7 +83,7 @@ class Consensus:
         self.voters = [member.id for member in log.members if member.voter]
         self.is_alone = self.voters == [me]  # whether this node is the only voter
         # Leader state.
-        self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
+        self.leading_term = 0  # the term in which this node leads; 0 while it is not the leader
         self._is_heartbeat_due = False
         # Set when a received message leaves work for the engine's next round. The engine clears it.
         self.needs_round = False
@@ -91,7 +96,7 @@ class Consensus:
         self._last_append: AppendEntries | None = None  # the last accepted message of this term
         # Whether to send an ack once all entries are on disk, even if the match index is unchanged.
         self._is_ack_owed = False
-        self._acked_read_round = 0  # the read round of the last HeartbeatAck
+        self._acked_read_round = 0  # the last read-confirming heartbeat that we acknowledged
         # The highest committed index known to match the leader's log, even if it is not on disk here yet.
         self._verified_commit = 0
         self.handlers: Final = self._handler_table()
@@ -173,8 +178,8 @@ class Consensus:
     def durable_position(self) -> tuple[int, int] | None:
         """Return the current term and the last index that is on disk and known to match the leader's log.
 
-        Returns None while the term is not on disk. Peers remember this pair: if ``last_position`` is ever lower, the
-        data directory was rolled back (``peer_positions``).
+        Returns None while the term is not on disk. Peers remember this pair. If this node later reports a lower
+        ``last_position``, they know that its data directory was replaced by an older copy (``peer_positions``).
         """
         log = self._log
         term = self.core.term
@@ -213,7 +218,10 @@ class Consensus:
         self.update_leadership()
 
     def _advance_commit(self) -> None:
-        """Commit what a majority of the voters has on disk, once that includes an entry of this term (Raft, 5.4.2)."""
+        """Advance the commit index to the last entry that a majority of the voters has on disk.
+
+        Do nothing if that entry is from an earlier term (Raft paper, 5.4.2).
+        """
         core = self.core
         log = self._log
         match_indexes = [
@@ -252,7 +260,11 @@ class Consensus:
         self._is_ack_owed = True
 
     def send_round(self) -> None:
-        """Send what is due: a leader's entries, a follower's acknowledgement and ReadIndex request, and votes."""
+        """Send the pending messages.
+
+        A leader sends log entries. A follower sends its acknowledgement and any ReadIndex request. Pending votes are
+        sent too.
+        """
         if self.is_leader:
             self._send_as_leader()
         else:
@@ -288,7 +300,8 @@ class Consensus:
             for peer in self.voters
         ]
         rounds.sort(reverse=True)
-        self.reads.confirm(rounds[len(rounds) // 2])  # the highest round that a majority has
+        # Confirm the reads up to the highest heartbeat round that a majority of the voters has acknowledged.
+        self.reads.confirm(rounds[len(rounds) // 2])
 
     def _read_round_of(self, peer: str) -> int:
         progress = self.replication.of(peer)
@@ -367,7 +380,7 @@ class Consensus:
     # --- messages: appends and their replies ----------------------------------------------------
 
     def _on_append(self, leader: str, append: AppendEntries) -> None:
-        """Follow the sender, append its new entries, advance the commit index, and reply."""
+        """Accept the sender as the leader, append its new entries, advance the commit index, and reply."""
         core = self.core
         if append.term < core.term:
             self._send(leader, HigherTerm(core.term))
@@ -481,7 +494,7 @@ class Consensus:
         return is_current_term and self.replication.of(peer) is not None
 
     def _note_reply(self, peer: str, read_round: int) -> None:
-        """Record that a follower is alive, and which read round it has seen."""
+        """Record that a follower is alive, and the latest round of read-confirming heartbeats that it has seen."""
         progress = self.replication.of(peer)
         assert progress is not None
         progress.heard_s = self._monotonic()

@@ -1,14 +1,20 @@
-"""Remove everything from a node's files that is no longer in its state, for the erasure of personal data.
+"""Erase deleted data from a node's files, so that personal data is really gone.
 
-Compaction alone sets no time limit: an idle node takes no snapshot, the newest segment of the log is never deleted, and
-a value file stays while a quarter of it is in use. A purge does the same steps unconditionally:
+Normal compaction can leave deleted data on disk indefinitely:
 
-1. It begins a new log segment, and takes a snapshot that covers all older ones.
-2. It has every value file emptied that contains a deleted value. A second snapshot makes these files garbage.
-   The copies can be as large as the files. So it works in batches, each within half of the space that new tasks have.
+- An idle node takes no snapshot.
+- The newest segment of the log is never deleted.
+- A value file is kept while a quarter of it is in use.
+
+A purge forces the steps of compaction:
+
+1. It begins a new log segment, and takes a snapshot that covers all older segments.
+2. It copies the live values out of every value file that contains a deleted value. After another snapshot, these files
+   can be deleted. The copies need disk space, so this is done in batches. Each batch uses at most half of the space
+   that is available for new tasks.
 3. It discards the older segments, as soon as no reachable follower needs them.
 
-Each step is one that compaction takes too, so a crash needs no special recovery. The caller starts over.
+Because these are ordinary compaction steps, a crash needs no special recovery. The caller just repeats the purge.
 """
 
 import asyncio
@@ -48,7 +54,10 @@ class Purger:
         self._room_bytes = sys.maxsize
 
     def tick(self, room_bytes: int) -> None:
-        """Let a waiting purge check its progress. Call this once a second, with the disk space above the reserve."""
+        """Wake a waiting purge, so that it checks its progress. Call this once a second.
+
+        ``room_bytes`` is the free disk space, minus the space that the node keeps in reserve.
+        """
         self._room_bytes = room_bytes
         self._has_ticked.set()
 
@@ -87,7 +96,8 @@ class Purger:
         usage = await self._compactor.next_snapshot()
         partly_used = inventory.partly_used(usage)
         garbage = set(inventory.garbage)
-        self._compactor.discard_log(last_index)  # try this early, to free disk space
+        # Try to discard the old log entries now, to free disk space for rewriting the value files.
+        self._compactor.discard_log(last_index)
         remaining = set(partly_used)
         while remaining := remaining & inventory.in_use:
             # Wait until the files of the previous batch are deleted. A running export can delay that.

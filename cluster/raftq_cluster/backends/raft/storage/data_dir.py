@@ -28,7 +28,8 @@ LOCK_NAME: Final = "lock"
 # A node writes one of these files when its data is found to be unusable, and refuses to start while the file exists.
 DIVERGED_REPORT_NAME: Final = "diverged.txt"
 OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
-MAX_IDENTITY_BYTES: Final = 64 << 10  # five times the size of the largest member list
+# The size limit of the identity file. The file contains a member list, and this is five times the largest such list.
+MAX_IDENTITY_BYTES: Final = 64 << 10
 
 _TEMPORARY_NAME: Final = f"{IDENTITY_NAME}.new"
 # A directory without an identity file counts as new only if it contains nothing but these names. "cluster-secret" is
@@ -52,7 +53,7 @@ class NodeIdentity:
     node_id: str
     data_dir_id: str = ""  # 16 hexadecimal digits that no other directory has
     first_members: bytes = b""  # the member list that the node started with, packed
-    first_index: int = 0  # log index of the entry with that member list
+    first_index: int = 0  # the log index of the entry that contains ``first_members``
 
     def __post_init__(self) -> None:
         ids = (self.cluster_id, self.node_id) if self.cluster_id else (self.node_id,)
@@ -87,7 +88,9 @@ class DataDir:
 
     @classmethod
     def open(cls, files: Files, path: Path) -> "DataDir":
-        """Lock the directory and read its identity. Create it if necessary, and restrict access to its owner.
+        """Lock the directory and read its identity.
+
+        The directory is created if necessary, and made accessible only to the user who owns it.
 
         Raises:
             LockedError: another running node uses it.
@@ -204,7 +207,7 @@ def _render(identity: NodeIdentity) -> bytes:
 
 
 def _check_format(data: bytes, path: Path) -> None:
-    """Raise if the file has another format, or contains text that could take the TOML parser very long."""
+    """Raise if the identity file's format is not ``FORMAT``, or if parsing it as TOML could take very long."""
     match = _FORMAT_LINE.search(data)
     if match is not None and int(match[1]) != FORMAT:
         raise UnsupportedFormatError(

@@ -23,7 +23,10 @@ from raftq_cluster.backends.raft.storage.errors import sync_error
 from raftq_cluster.backends.raft.storage.files import DiskFile, File
 
 JOIN_TIMEOUT_S: Final = 10.0
-"""How long ``close`` waits for the thread. There is no limit for a sync in the kernel, which cannot be cancelled."""
+"""How long ``close`` waits for the runner's thread to end.
+
+The timeout does not apply to an AIO sync: that cannot be cancelled, so ``close`` waits until it completes.
+"""
 
 
 class _AioCalls(NamedTuple):
@@ -41,9 +44,11 @@ _AIO_CALLS: Final = {
 }
 # The value 1 as an 8-byte integer, the unit in which an eventfd is written and read.
 _EVENT: Final = (1).to_bytes(8, sys.byteorder)
-_IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
-_IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
-_MAX_IN_FLIGHT: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
+_IOCB_CMD_FDSYNC: Final = 3  # the AIO opcode for ``fdatasync``
+# The AIO flag that makes the kernel signal a request's completion on the eventfd ``result_fd``.
+_IOCB_FLAG_RESFD: Final = 1
+# The size of the kernel's AIO queue. A small queue is enough, because only one sync runs at a time.
+_MAX_IN_FLIGHT: Final = 4
 
 InThread: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs a blocking function without blocking the event loop, like ``asyncio.to_thread``."""
@@ -110,7 +115,8 @@ class ThreadRunner:
         if self._eventfd is not None:
             os.write(self._eventfd, _EVENT)
         else:
-            with suppress(RuntimeError):  # the loop is closed, so no callback can run
+            # RuntimeError means that the loop is closed. Ignore it, because no callback can run any more.
+            with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._run_callbacks)
 
     def _run_callbacks(self) -> None:
@@ -171,7 +177,7 @@ class AioSyncQueue:
         self._context = context  # the kernel's handle of the queue
         self._calls = calls
         self.descriptor = eventfd
-        # The arguments of the calls are built once, and used again for each sync: one request and one event.
+        # Allocate one AIO request and one completion event here, and reuse them in the system calls of every sync.
         self._iocb = _Iocb(
             opcode=_IOCB_CMD_FDSYNC, flags=_IOCB_FLAG_RESFD, result_fd=self.descriptor
         )

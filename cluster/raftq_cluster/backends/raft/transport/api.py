@@ -26,7 +26,7 @@ SLOW_FRAME_S: Final = 0.1
 
 
 class PeerIdentity(NamedTuple):
-    """A node as it introduces itself. With TLS between members, ``node_id`` is checked against its certificate."""
+    """The identity that a node sends in the handshake. With TLS, ``node_id`` is checked against its certificate."""
 
     cluster_id: str  # "" while the node is still forming or joining a cluster
     node_id: str
@@ -65,7 +65,7 @@ class PeerCallbacks(Protocol):
         ...
 
     def check_version(self, peer: PeerIdentity) -> str:
-        """Return why a member's version is too old for this log, or "" if it is not."""
+        """Return an error message if the peer's raftq version is too old to read this cluster's log, otherwise ""."""
         ...
 
     def check_rollback(self, peer: PeerIdentity) -> str:

@@ -41,7 +41,9 @@ MAX_REQUEST_BYTES: Final = 1 << 20
 _SHARD_MISMATCH: Final = (
     "a node of another shard has another secret: give all nodes the same --shards file"
 )
-RESPONSE_S: Final = 15.0  # timeout of a request; long, because a join waits for a commit
+# How long this node may take to answer a peer's request. It is long, because a request to join the cluster has to wait
+# until a log entry is committed.
+RESPONSE_S: Final = 15.0
 
 
 class InboundCallbacks(Protocol):
@@ -61,7 +63,7 @@ class InboundCallbacks(Protocol):
         ...
 
     def on_identified(self, connection: "InboundConnection", hello: Hello) -> None:
-        """Register a connection as the one on which a member sends from now on."""
+        """Record that this connection belongs to the member in ``hello``, replacing any older connection from it."""
         ...
 
     def check_running(self, hello: Hello) -> str:
@@ -69,7 +71,7 @@ class InboundCallbacks(Protocol):
         ...
 
     def on_closed(self, connection: "InboundConnection") -> None:
-        """Unregister a connection that was closed or handed over."""
+        """Unregister a connection that was closed, or handed over to the shard protocol."""
         ...
 
     def log_refusal(self, peer: str, reason: str) -> None:
@@ -96,10 +98,12 @@ class InboundConnection(asyncio.Protocol):
         self._secret = b""  # the cluster secret, if the handshake uses it
         self._signer: FrameSigner | None = None
         self.peer = ""  # the member's id, once the handshake is complete
-        self.is_replaced = False  # the member has a newer connection, so frames here are dropped
+        # True once the same member has opened a newer connection. Frames on this connection are then dropped.
+        self.is_replaced = False
         self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived
-        self._slow_frame_due_s = 0.0  # when to call ``on_slow_frame``; 0 after a complete frame
+        # When to call ``on_slow_frame`` if the current frame is still incomplete. 0 after a frame is complete.
+        self._slow_frame_due_s = 0.0
 
     # --- asyncio ------------------------------------------------------------------------------
 
@@ -135,7 +139,8 @@ class InboundConnection(asyncio.Protocol):
         self._stop_timer()
         if self._task is not None:
             self._task.cancel()
-        # Break the reference cycle through the bound method, which would keep a partly received frame in memory.
+        # The handler is a bound method, so it forms a reference cycle with this object. Replace it, so that this object
+        # and any partly received frame are freed at once.
         self._frame_handler = _ignore_frame
         self._network.on_closed(self)
 

@@ -101,7 +101,7 @@ class HelloReplyCheck:
     def check_acceptance(
         self, accepted: HelloAccepted, certificate: dict[str, Any], *, knows_secret: bool
     ) -> None:
-        """Raise ``PeerError`` if the peer must not be used."""
+        """Check a peer that has accepted our hello. Raise ``PeerError`` if it is untrusted or not the expected node."""
         address = self._address
         hello = self._hello
         self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
@@ -137,13 +137,13 @@ class OutboundConnection(asyncio.Protocol):
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
         self._queue: list[bytes] = []  # frames and their headers, until ``flush``
-        # The handshake.
+        # The next fields hold the state of the handshake.
         self._hello = pack(hello)
         self._check = check
         self._secret = secret
         self._expects_challenge = bool(secret)
         self._signer: FrameSigner | None = None  # set if the peer has sent a challenge
-        self.peer = ""  # the id of the other node, once it has accepted
+        self.peer = ""  # the other node's id, once it has accepted the connection
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -202,7 +202,8 @@ class OutboundConnection(asyncio.Protocol):
             raise
         self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
         self.peer = accepted.node_id
-        self._reader.limit = MAX_REQUEST_BYTES  # only the response to ``ask`` can follow
+        # The only frame that the peer can still send is its response to ``ask``, so allow frames of that size.
+        self._reader.limit = MAX_REQUEST_BYTES
         self.is_ready = True
         if not self.ready.done():
             self.ready.set_result(None)
@@ -245,7 +246,10 @@ class OutboundConnection(asyncio.Protocol):
                 pass
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Hand the connection over to another protocol. Any data received since the handshake would be lost."""
+        """Hand the connection over to another protocol.
+
+        Call this right after the handshake, because data that has already been received is not passed on.
+        """
         assert self._transport is not None
         transport, self._transport = self._transport, None
         transport.set_protocol(protocol)
@@ -446,7 +450,7 @@ class PersistentConnection:
         self._callbacks.on_down(self.peer)
 
     def _log_failure(self, reason: str) -> None:
-        """Log a reason once, not at each attempt."""
+        """Log why connecting has failed, unless the same reason was logged last time."""
         if reason != self._last_logged_reason:
             self._last_logged_reason = reason
             _log.warning("node %s at %s is not connected: %s", self.peer, self.address, reason)
