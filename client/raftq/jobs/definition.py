@@ -162,7 +162,7 @@ def spec_of(function: JobDefinition) -> JobSpec:
 
 
 def options_of(function: JobDefinition) -> CallOptions:
-    """Return what ``options`` has set on this copy of a function."""
+    """Return the call options that were set with ``function.options(...)``."""
     return function._options  # noqa: SLF001 - other modules get the private field only here
 
 
@@ -172,7 +172,7 @@ def kept_for_ms(function: JobDefinition) -> int | None:
 
 
 class RunningJob(Protocol):
-    """The view of a running job that ``enqueue`` and ``result`` need when that job calls them."""
+    """What ``enqueue`` and ``result`` need to know about the running job from which they are called."""
 
     id: str
     name: str
@@ -209,7 +209,7 @@ class CollectingBatch(Protocol):
 
 
 current_batch: Final = ContextVar[CollectingBatch | None]("raftq_batch", default=None)
-"""The batch of the innermost open ``with`` block."""
+"""The batch of the innermost open ``with app.batch()`` block, or None outside such a block."""
 awaiting_loop: Final = ContextVar[AbstractEventLoop | None]("raftq_awaiting_loop", default=None)
 """While an ``async`` method of ``Job`` runs, the event loop of the code that awaits the method."""
 active_run: Final = ContextVar[ActiveRun | None]("raftq_active_run", default=None)

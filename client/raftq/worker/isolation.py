@@ -1,20 +1,20 @@
 """Run a suspect alone: a task whose leases have expired twice in a row, and that may crash its workers.
 
-A crash lets the leases of all tasks in the process expire, so it does not show which of them is guilty. A suspect
+A crash lets the leases of all tasks in the process expire, so it does not show which task caused it. A suspect
 therefore starts only when the worker's other runs have ended, and the worker claims nothing until the suspect has ended
-too. A healthy suspect then finishes, and only a guilty one reaches ``max_expired_leases``.
+too. A healthy suspect then finishes, and only a task that causes crashes reaches ``max_expired_leases``.
 
-A claim cannot ask for a certain task, so the worker holds the suspect while it waits. What can go wrong meanwhile:
+The worker holds the suspect's lease while it waits for the other runs. Special cases:
 
-    another task crashes the process    The suspect waits with its count lowered by one, which the crash restores.
-    the claim had further suspects      They are released at once with their counts, for other workers or a later turn.
-    the worker stops                    The suspect is released with its count.
-    a running task does not end         After ``MAX_WAIT_S``, the suspect is released and the worker claims again. It
-                                        waits for no suspect until that task has ended, and then twice as long, so that
-                                        a suspect also gets its turn where all tasks are slow.
+- Another task may crash the process during the wait. So the suspect's count of expired leases is lowered by one for
+  that time, and such a crash only restores the count.
+- If a claim returns several suspects, the worker keeps one, and releases the others with unchanged counts.
+- If the worker stops, it releases the suspect with an unchanged count.
+- If other runs are still active after ``MAX_WAIT_S``, the worker releases the suspect and resumes claiming. Until those
+  runs have ended, it releases new suspects at once. The time limit also doubles, in case all tasks are slow.
 
-If a suspect pauses the claims for long, the supervisor starts another process to claim instead. If it cannot start a
-further process, the worker releases its suspects.
+If a suspect blocks a worker's claims for long, the supervisor starts an extra worker process. If the supervisor cannot
+start another process, the worker releases its suspects.
 """
 
 import asyncio
@@ -26,7 +26,8 @@ from raftq.worker.slots import Slots
 
 # How long a suspect initially waits for the worker's other tasks to end. The limit doubles each time it is reached.
 MAX_WAIT_S: Final = 60.0
-# The delay before a suspect that could not run alone can be claimed again.
+# A suspect (a task that may crash its worker) must run alone. If the worker cannot arrange that, it releases the task
+# with this delay.
 RETRY_DELAY_MS: Final = 10_000
 
 _log = logging.getLogger("raftq.worker")
@@ -57,7 +58,7 @@ class Isolation:
         self._slow_runs &= self._slots.runs.keys()
         try:
             may_begin = not self._slow_runs and await self._wait_until_alone(suspect)
-        except asyncio.CancelledError:  # the worker stops
+        except asyncio.CancelledError:  # the worker is stopping, so give the task back
             suspect.release_unstarted()
             raise
         if not may_begin:
@@ -88,7 +89,8 @@ class Isolation:
             return False
         if suspect.is_suspect():
             await leases.write_expired_leases(lease, task.expired_leases)
-            # Update the handler's copy of the task, because handlers use ``task.modified`` as their start time.
+            # That write has updated ``task.modified``. Give the handler the updated task, because handlers use that
+            # field as their start time.
             lease.context.task = lease.task
         return True
 

@@ -20,7 +20,7 @@ def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
     async def run() -> Any:
         try:
             return await coroutine
-        except SystemExit as error:  # raised in a task, SystemExit would stop the event loop
+        except SystemExit as error:  # return it, because raising it would stop the event loop
             return error
 
     def start() -> None:
@@ -34,7 +34,8 @@ def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
             ended.set()
 
     try:
-        # This call is inside the ``try``, because the handler can be interrupted during it.
+        # Start the coroutine inside the ``try``, so that ``finally`` cancels it even if the handler is interrupted
+        # during this call.
         loop.call_soon_threadsafe(start)
         while not ended.wait(_POLL_S):
             pass

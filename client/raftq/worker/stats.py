@@ -5,7 +5,10 @@ from dataclasses import asdict, dataclass
 
 @dataclass(kw_only=True, slots=True)
 class WorkerStats:
-    """Counters, which only grow. Each claimed task ends up in exactly one of the six counters of the second group."""
+    """A worker's counters, which only grow.
+
+    When the worker is finished with a claimed task, exactly one of the counters from ``done`` to ``abandoned`` grows.
+    """
 
     claimed: int = 0
     renewed: int = 0
@@ -13,12 +16,13 @@ class WorkerStats:
     failed_renewals: int = 0
     commit_retries: int = 0
 
-    done: int = 0  # deleted, or changed as the handler said
+    done: int = 0  # tasks that were handled, and then deleted or changed as the handler requested
     retried: int = 0
     moved: int = 0  # moved to another queue, including the dead-letter queue
-    released: int = 0  # released without counting a failure
+    released: int = 0  # tasks that were given back to their queue without counting a failure
     lost: int = 0  # the lease expired or another client changed the task before the commit
-    abandoned: int = 0  # left to expire, after a fatal error or when no commit succeeded
+    # Tasks whose lease the worker left to expire, after a fatal error or because every attempt to commit failed.
+    abandoned: int = 0
 
     def __str__(self) -> str:
         counted = [

@@ -1,9 +1,14 @@
 """Buffer the chunks from ``flow.emit`` until they are stored in the workflow's stream. Pure.
 
-Chunks are stored in the transaction of the next entry. So replay normally drops them, and a deploy can change them
-freely. But replay also runs code whose chunks no entry has stored: the other path after a requeue or a fork, a journal
-that was copied to a task with an empty stream, and the chunks that did not fit into an entry before a crash. So each
-entry has the digests of its chunks, and in these three cases replay keeps the chunks whose digests are missing.
+Chunks are stored together with the next journal entry. A replay emits them again, and normally drops these duplicates.
+But a replay can also emit chunks that the stream lacks:
+
+- After a requeue or a fork, the workflow may take a different path through its code.
+- The journal may have been copied to a task whose stream is empty.
+- A worker may have crashed with chunks that did not fit into its last entry.
+
+So each journal entry lists the digests of its stored chunks. In these three cases, the replay keeps each chunk whose
+digest is not listed.
 """
 
 from collections import Counter
@@ -37,7 +42,7 @@ class BodyOutput:
         return len(self._new) + len(self._earlier)
 
     def add(self, chunk: Raw, replaces: int | None = None) -> int:
-        """Add a chunk, and return its key. The chunk with the key ``replaces`` is dropped, unless it is stored."""
+        """Buffer a chunk, and return its key. Drop the chunk with the key ``replaces``, if that is still buffered."""
         if replaces is not None:
             self._new.pop(replaces, None)
             self._earlier.pop(replaces, None)

@@ -1,11 +1,12 @@
-"""Replay journals that have taken the new path of a patch without recording it. Pure.
+"""Infer which ``flow.patched`` calls must return True, so that a journal can be replayed. Pure.
 
-A release that makes an unsafe change without ``flow.patched`` writes such journals. The corrected release has the call,
-and must continue both these journals and older ones. So a patch that a journal lacks is False, unless the journal
-matches only if it is True.
+Suppose that one release changes a workflow but forgets ``flow.patched``, and the next release adds the call. Journals
+of the faulty release took the new code path without recording the patch, and older journals took the old path. Both
+must replay. So ``flow.patched`` first returns False for an unrecorded patch. If the journal then does not match the
+code, the replay is repeated with True.
 
-Inferred patches are not stored. Combinations of patches are tried in a fixed order, and a combination that has failed
-also fails on any longer journal. So each replay infers the same patches.
+Inferred patches need not be stored, because each replay infers the same patches. Combinations of patches are tried in a
+fixed order, and a combination that has failed once still fails when the journal has grown.
 """
 
 import operator

@@ -62,8 +62,8 @@ class TaskPage(NamedTuple):
     after: str = ""
     # The listing may miss a task that starts to match the filter while the pages are being read.
     filter: TaskFilter = NO_FILTER
-    # If the query names no queue, only tasks in queues that match these patterns are listed. Other tasks do not affect
-    # where a page ends.
+    # The patterns of the queues that the client may read. A query that names no queue lists only tasks in these queues.
+    # Tasks in other queues do not count toward the size of a page.
     readable: tuple[str, ...] = ("*",)
 
 
@@ -108,7 +108,7 @@ class Load(NamedTuple):
 
     tasks: int
     value_bytes: int  # total size of values and error texts
-    keys: int  # idempotency records held
+    keys: int  # the number of stored idempotency keys
     key_bytes: int
     # This node's disk space for new tasks, updated once a second. Unlimited for a backend without a local disk.
     disk_free_bytes: int = sys.maxsize
@@ -121,7 +121,8 @@ class Load(NamedTuple):
     # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. A commit needs a
     # majority of the replicas, so this is the figure of the fullest replica in that majority.
     disk_room: NodeLimit = NO_LIMIT
-    max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
+    # The lowest memory limit (``max_stored_bytes``) among the other nodes.
+    max_memory: NodeLimit = NO_LIMIT
     # The estimated memory for bookkeeping, such as queue objects and indexes; see ``core.tables.overhead``.
     overhead_bytes: int = 0
     # The version of the log format that is in force at this node.
@@ -149,7 +150,8 @@ class WorkerStatus(NamedTuple):
     since: int
     last_seen_at: int
     queues: tuple[str, ...]
-    ended_at: int = 0  # when it stopped or lost its connection; 0 if neither is known
+    # When the worker stopped or lost its connection; 0 if the worker is not known to have ended.
+    ended_at: int = 0
 
 
 class MemberStatus(NamedTuple):
@@ -157,7 +159,7 @@ class MemberStatus(NamedTuple):
 
     id: str
     role: str  # leader, follower, candidate, learner, or lost if it does not respond
-    # Its addresses (HOST:PORT) for other members, for HTTP and for the text protocol.
+    # The member's three addresses (HOST:PORT): for other members, for HTTP clients and for text protocol clients.
     peer: str
     http: str
     text: str
@@ -175,19 +177,20 @@ class MemberStatus(NamedTuple):
     verified: int = 0
     workers: Sequence[WorkerStatus] = ()  # the workers that the member last reported
     up_ms: int | None = None  # uptime; None if unknown
-    is_full: bool = False  # its disk has no room for new tasks
+    is_full: bool = False  # the member's disk has no room for new tasks
     disk_stalled: bool = False  # a disk write has been pending for too long
     # Time since ``is_full`` or ``disk_stalled`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
-    is_voter: bool = True  # False for a learner, also while its role is "lost"
+    # False for a learner. Unlike ``role``, this field still identifies a learner that has stopped responding.
+    is_voter: bool = True
     # ``leader``, ``unreachable`` and ``warnings`` are what the member itself reports. ``diagnostics.node_problems``
     # combines the views of all members.
-    leader: str = ""  # the leader that it knows, if any
-    unreachable: Sequence[str] = ()  # the members from which it gets no reports
+    leader: str = ""  # the id of the leader according to this member; "" if it knows none
+    unreachable: Sequence[str] = ()  # the nodes from which this member gets no status reports
     warnings: Sequence[str] = ()  # human-readable problems of that node
     # True if this node cannot reach the member directly, but gets its status reports through another member.
     is_relayed: bool = False
-    # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
+    # The member's memory use for tasks, and the size of its value files (see ``Load``); None if unknown.
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
     # The disk space that the member's tasks use or reserve, and the space left for new tasks. None if unknown or
@@ -198,7 +201,8 @@ class MemberStatus(NamedTuple):
     has_lost_commits: bool = False
     # True if the member's hash of the applied entries differs from this node's, and both nodes are still running.
     has_diverged: bool = False
-    outage: str = ""  # why it has been unable to serve for some seconds; "" if it can serve
+    # Why the member cannot serve requests, once that has lasted for some seconds. Otherwise "".
+    outage: str = ""
 
 
 class Capacity(NamedTuple):
@@ -230,13 +234,15 @@ class Status:
     members: tuple[MemberStatus, ...]
     # The log format as of the last applied entry. It selects the version of the state machine's rules (``core.rules``).
     log_format: int = 1
-    comparisons: int = 0  # state comparisons with other members since this node started
+    # How many times this node has compared its state with another member's since it started.
+    comparisons: int = 0
     warnings: tuple[str, ...] = ()  # human-readable problems of this node
     # Messages about background work that keeps failing (``lasting_failure``). The service adds them to ``warnings``.
     failures: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
-    slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
+    # The time that a majority of the nodes needs for a disk sync. It is 0 unless syncs are unusually slow.
+    slow_sync_ms: int = 0
     outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
     # False while a restarted node is still catching up to the state that it had before the restart. Even stale reads
     # fail meanwhile, so that they never return older data than before.
@@ -273,7 +279,7 @@ class InboxTask(NamedTuple):
 
 
 class InsertValidator(Protocol):
-    """Applies a node's validation and limits to the tasks that do not pass through its service."""
+    """Applies a node's validation and limits to tasks that are inserted by SQL, and so bypass the service."""
 
     max_value_bytes: int
     max_stored_bytes: int
@@ -322,7 +328,10 @@ class Verification(NamedTuple):
 
 
 class AddMember(NamedTuple):
-    """Add the node that waits at ``peer`` (``HOST:PORT``), as a future voter or as a learner."""
+    """Add the node that is waiting to join at the address ``peer`` (``HOST:PORT``).
+
+    If ``voter`` is True, the node becomes a voter once it has caught up. Otherwise it stays a learner.
+    """
 
     peer: str
     voter: bool
@@ -414,7 +423,8 @@ class ImportSource(Protocol):
     """The exported state of another store, to be imported."""
 
     id: str  # id of the export file
-    seq: int  # the last number that the exporting store gave to a task, in the order of insertion
+    # Tasks are numbered in order of insertion. This is the last number that the exporting store has used.
+    seq: int
     is_paused: bool  # pause all queues after the import
     replaces: bool  # delete the store's contents first
 
@@ -449,7 +459,8 @@ class EventListener(Protocol):
     async def flush_history(self) -> None:
         """Write out the buffered job history. Must return within seconds.
 
-        Called before a Raft snapshot takes effect, because a restart does not replay the entries that it covers.
+        Called before a Raft snapshot takes effect. A restart does not replay the entries before the snapshot, so their
+        unwritten history would be lost.
         """
         ...
 
@@ -484,13 +495,13 @@ class Backend(Protocol):
         ...
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
-        """Apply the operations in order, and call ``sink`` with their outcomes.
+        """Apply the operations in order, and call ``sink`` with their outcomes once those are durable. Does not block.
 
-        Does not block. ``sink`` may be called before this method returns. Operations of earlier calls are applied
-        before those of later calls, except for a ``LongPoll``. An outcome is reported only when it is durable. A claim
-        that finds no task may complete without a log entry. If claimed values must be read from disk, ``sink`` may be
-        called after the sinks of later calls. Only the task rows in the outcomes of claims are guaranteed to include
-        their values.
+        - Operations of earlier calls are applied first. Only a ``LongPoll`` may be moved behind later operations.
+        - ``sink`` may be called before this method returns.
+        - If claimed values must be read from disk, ``sink`` may be called after the sinks of later calls.
+        - A claim that finds no task may complete without a log entry.
+        - The task rows in the outcome of a claim include their values. Rows in other outcomes may lack the values.
         """
         ...
 
@@ -503,9 +514,10 @@ class Backend(Protocol):
         ...
 
     def stop_waiting(self, number: int) -> bool:
-        """Unregister a waiting claim. Return True if it was registered and is certainly in no log entry.
+        """Unregister the waiting claim that was passed to ``wait`` with this number.
 
-        Otherwise the listener may still get its outcome.
+        Return True if the claim was still registered and is certainly in no log entry. After False, the claim may still
+        be executed, and the ``on_handoff`` listener then gets its outcome.
         """
         ...
 
@@ -518,8 +530,8 @@ class Backend(Protocol):
 
         Raises:
             BackendError: ``unavailable``: no leader could confirm that the result is current, or the state is not
-                restored yet (``Status.is_restored``). ``value_damaged``.
-                ``too_large``: more than ``MAX_LISTING_BYTES`` of its values are on disk.
+                restored yet (``Status.is_restored``). ``value_damaged``: a value in the result cannot be read.
+                ``too_large``: the query would load more than ``MAX_LISTING_BYTES`` of values from disk.
         """
         ...
 
@@ -565,8 +577,8 @@ class Backend(Protocol):
     def on_outage(self, listener: Callable[[str], None]) -> None:
         """Call ``listener`` with the reason when this node can no longer serve, and with "" when it can again.
 
-        Meanwhile the backend fails operations and linearizable reads, including those in progress. Stale reads work.
-        The listener must end whatever else waits at this node. Call this before ``start``.
+        During an outage, the backend fails operations and linearizable reads, including those in progress. Stale reads
+        work. The listener must end all other waiting requests, such as long polls. Call this before ``start``.
         """
         ...
 

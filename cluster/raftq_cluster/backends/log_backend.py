@@ -114,9 +114,10 @@ class LogBackend(ABC):
             asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
-        """Remove the waiting claims that can take a task made ready by ``operations``. Return the claims and a sink.
+        """Unregister the waiting claims that can get one of the tasks that ``operations`` will make ready.
 
-        The caller must put the claims after these operations in the log entry.
+        Return those claims, and the callback for their outcomes. The caller must put the claims after ``operations`` in
+        the log entry.
         """
         taken = self._waiting_claims.take_for(operations, self._machine)
 
@@ -128,7 +129,7 @@ class LogBackend(ABC):
         return [claim for _, claim in taken], on_outcomes
 
     def _submit_tick(self) -> None:
-        """Submit a tick to process more of the due tasks, because one entry processes only a limited number."""
+        """Submit an operation that does nothing (a tick), so that another log entry processes more of the due tasks."""
         self._is_tick_scheduled = False
         self.submit([Tick()], discard_outcomes)
 
@@ -144,7 +145,11 @@ class LogBackend(ABC):
             self._ready_listener(Claimable(self._machine))
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
-        """Run a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
+        """Run a query.
+
+        Due tasks become ready only when a log entry is applied. So if tasks are due, first log an empty operation (a
+        tick). A ``stale`` read skips that step.
+        """
         if not stale and self._machine.has_work_due(self._clock()):
             await self._tick()
         if not isinstance(query, Time):

@@ -26,7 +26,7 @@ _BULK_CHANGE: Final = "a bulk change of tasks or queues is in progress"
 
 class _Counts(NamedTuple):
     tasks: int
-    logs: int  # tasks that have logs
+    logs: int  # the number of tasks that have a journal, an inbox or an output stream
     docs: int
     keys: int  # idempotency keys
 

@@ -50,7 +50,7 @@ def refuse_while_importing(machine: Machine) -> None:
 
 
 async def in_memory(batches: Iterable[Sequence[Record]]) -> AsyncGenerator[Sequence[Record], None]:
-    """Yield records as they are: the ``LoadRecords`` of a backend that keeps all values in memory."""
+    """Yield the batches unchanged. A backend that keeps all values in memory uses this as its ``LoadRecords``."""
     for records in batches:
         yield records
 

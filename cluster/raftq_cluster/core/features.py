@@ -22,7 +22,7 @@ from raftq_cluster.core.trimming import is_default
 
 
 def disabled_features(log_format: int) -> list[Feature]:
-    """Return the features that need a newer log format."""
+    """Return the features that are off because they need a newer format than ``log_format``."""
     return [feature for feature in FEATURES if feature.log_format > log_format]
 
 
@@ -42,7 +42,9 @@ def feature_refusal(operation: op.Operation, log_format: int) -> Refused | None:
 
 
 def _names_in(operation: Any) -> Iterator[str]:
-    """Yield the names of the class, fields and string values that an operation uses, as in ``Feature.names``.
+    """Yield the names by which ``Feature.names`` recognizes that an operation uses a feature.
+
+    These are the operation's class name, and the names of the fields and string values that it uses.
 
     The operation must be a named tuple, not a plain one.
     """

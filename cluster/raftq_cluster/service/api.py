@@ -118,7 +118,7 @@ class ServiceApi(Protocol):
         ...
 
     async def allows(self, permissions: int, queue: str, /) -> bool:
-        """Return whether the client has at least one of the permissions in a bit mask on a queue."""
+        """Return whether the client has any of ``permissions`` (a bit mask) on ``queue``."""
         ...
 
     def with_permissions(self, permissions: int, /, *queues: str) -> "ServiceApi":
@@ -168,7 +168,7 @@ class ServiceApi(Protocol):
         ...
 
     async def move_prefix(self, request: MovePrefixRequest) -> tuple[int, MovePrefixReply]:
-        """Start, cancel or report the move of a prefix to another shard. Return a log index and its progress."""
+        """Start, cancel or query the move of a prefix to another shard. Return a log index and the move's progress."""
         ...
 
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:

@@ -119,8 +119,9 @@ class IncomingFile:
         is_paused: whether all queues are to be paused afterwards.
         replaces: whether the existing data is to be deleted first.
         shard: this node's shard, whose section is imported; "" without shards.
-        is_default_shard: whether a file without shards may replace the data.
-        log_format: that of this cluster. A file with a newer one is refused.
+        is_default_shard: whether this node is in the default shard. Only there may an export from an unsharded
+            cluster replace existing data.
+        log_format: this cluster's log format. A file with a newer format is refused.
     """
 
     def __init__(
@@ -264,8 +265,8 @@ async def verified_copy(
     Args:
         chunks: the bytes, as they arrive.
         read: returns a reader of such chunks.
-        folder: where the copy is kept; None for the system's temporary directory. It has no name, so a crash leaves
-            nothing behind.
+        folder: where the copy is kept; None for the system's temporary directory. The temporary file has no name, so
+            a crash leaves nothing behind.
 
     Raises:
         Refusal: as :class:`IncomingFile`; ``import_refused``: the digest is wrong; ``store_full``: the copy failed.
@@ -358,7 +359,7 @@ def _check_pause_or_plan(record: Sequence[Any]) -> None:
 
 
 def _check_names_and_counters(record: Sequence[Any]) -> None:
-    """Refuse a record with a name that no store can have, or with a counter above ``MAX_COUNT``."""
+    """Refuse an imported record that has an invalid name or id, or a counter above ``MAX_COUNT``."""
     kind = record[0]
     if kind in (snapshot.READY, snapshot.WAITING):
         _, insertion_number, fields = record

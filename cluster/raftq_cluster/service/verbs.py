@@ -135,7 +135,7 @@ class CompoundVerb(_Verb):
 
 @dataclass(frozen=True, slots=True)
 class AsyncVerb(_Verb):
-    """A verb that is not an operation: it reads, is built on other verbs, or changes the cluster's members."""
+    """A kind of request that a coroutine handles, such as a read, a membership change or a series of other verbs."""
 
     run: Callable[[ServiceApi, Any], Awaitable[Result]]
     """Returns the log index and the reply, or raises ``Refusal``."""
@@ -281,7 +281,8 @@ async def _read_listing(
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
         if wanted.text:
-            # Filter again, because the backend returns tasks with large values without searching them.
+            # Apply the text filter again here. The backend does not search large values, so it returns their tasks
+            # whether they match or not.
             size_bytes = sum([len(row.value) for row in rows])
             rows = await compute(service, size_bytes, partial(list, filter(wanted.has_text, rows)))
         return answer.index, rows, cursor
@@ -303,7 +304,7 @@ def _listed_task(
 ) -> wire.Task:
     """Return a task with its value, or with a preview if the value exceeds ``max_bytes``.
 
-    If ``max_bytes`` is None, the task has neither.
+    If ``max_bytes`` is None, the task has no value and no preview.
     """
     claimed_at = events.claimed_at(row.id) if row.claimant else 0
     with_value = _shows_value(row, max_bytes)
@@ -386,8 +387,9 @@ async def _long_poll(
             # Record that the wait has timed out, instead of relying on ``left_s`` in the next iteration. With a
             # simulated clock in tests, the timer can fire just before the deadline.
             is_over = not change.done()
-            # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
-            # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.
+            # Choose the consistency of the next read. If an event ended the wait (``change.result()`` is True), this
+            # node's state is newer than the last answer, so a local read is enough. Otherwise this node may have missed
+            # events, so ask the leader.
             is_stale = wants_stale or (change.done() and change.result())
         finally:
             change.cancel()

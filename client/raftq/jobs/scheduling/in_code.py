@@ -1,7 +1,9 @@
 """Declare the schedules of ``@app.job`` and ``@app.workflow``. The nodes run them and keep their state.
 
-If the current code has a function but not its schedule, the worker deletes the schedule, unless an operator has paused
-it. If the function is gone too, no worker declares the schedule any more, and the nodes delete it after a week.
+A schedule that is removed from the code is deleted in one of two ways:
+
+- If its function still exists, the worker deletes the schedule, unless an operator has paused the schedule.
+- If its function was removed too, no worker declares the schedule any more, and the nodes delete it after a week.
 """
 
 from collections.abc import Collection

@@ -1,17 +1,17 @@
 """Read the tasks that applications have inserted by SQL, in batches, and prepare them for the log.
 
-A task is logged exactly once, because ``append`` deletes its row in the transaction that logs it, and skips a row that
-another node has deleted. Everything in this module only decides which rows to look at, so a mistake here can delay a
-task, but cannot lose or duplicate it.
+The SQL function ``append`` logs a task and deletes its inbox row in one transaction, so each task is logged exactly
+once. This module only decides which rows to read. A mistake here can delay a task, but cannot lose or duplicate it.
 
-A *pass* reads all rows that were committed before it began, oldest first. While any old transaction is open, PostgreSQL
-cannot remove the deleted rows, and a pass over the whole table must step over them. So most passes read only the rows
-of transactions that have committed since the previous pass. That uses transaction ids, which mean nothing on another
-server. Therefore a pass over the whole table, a *sweep*, follows each new connection and repeats every few seconds.
-A sweep also finds the rows that ``append`` has skipped, because another transaction had locked them.
+A *pass* reads the rows that were committed before it began, oldest first. There are two kinds:
 
-A task whose prefix is over its storage quota stays in the inbox with all later tasks of that prefix, until a
-sweep finds room for them. Meanwhile ``insert`` refuses the prefix, so that the inbox does not grow.
+- Most passes read only the rows committed since the previous pass, which they find by transaction id. That avoids
+  scanning deleted rows, which pile up while any old transaction is open.
+- A *sweep* reads the whole table. A sweep follows each new connection, because transaction ids mean nothing on another
+  server. Sweeps also run every few seconds, and find the rows that ``append`` has skipped because they were locked.
+
+If a queue name prefix is over its storage quota, its tasks stay in the inbox until a sweep finds room for them.
+Meanwhile the SQL function ``insert`` refuses new tasks of that prefix, so that the inbox does not grow.
 """
 
 import time
@@ -28,7 +28,7 @@ from raftq_cluster.core import operations as op
 
 # The most tasks in one batch. The node needs about 30 ms to process that many.
 MAX_TASKS: Final = 1_000
-MAX_BYTES: Final = 4 * 2**20  # a batch ends with the task that reaches this size
+MAX_BYTES: Final = 4 * 2**20  # a batch takes no more tasks once its total size reaches this
 # The database stops scanning for a batch after this time, even if it has found no task.
 MAX_SCAN_MS: Final = 100
 # How often the node reads the inbox even if nothing is inserted. Each such pass keeps the checks for new tasks cheap,
@@ -55,28 +55,35 @@ class Cursor(NamedTuple):
     # The key at which this pass ends. Rows inserted after the pass began wait for the next pass. Otherwise they could
     # overtake an earlier row that was committed after the cursor had passed its key.
     last_key: bytes = _HIGHEST_KEY
-    began: str | None = None  # the ``pg_snapshot`` of the first batch
+    # The ``pg_snapshot`` in which this pass read its first batch. It becomes ``seen`` of the next pass.
+    began: str | None = None
 
 
 class InboxBatch(NamedTuple):
-    """Rows of the inbox, as the arguments of the SQL function ``take``, and the position after them."""
+    """A batch of inbox rows, ready to be logged.
+
+    The three lists have one item for each row, and are the arguments of the SQL function ``take``. ``next_cursor`` is
+    where reading continues after this batch.
+    """
 
     keys: list[bytes]
     segments: list[bytes | None]
-    reasons: list[str | None]  # why a task is rejected
+    reasons: list[str | None]  # why each task is rejected; None for an accepted task
     next_cursor: Cursor
 
 
 class Inbox:
-    """One node's position in the inbox."""
+    """Reads the inbox (the table of tasks inserted by SQL) in batches, and remembers how far this node has read."""
 
     def __init__(self, validator: InsertValidator) -> None:
         self._validator = validator
         self._cursor = Cursor()
         self._next_pass_s = self._next_sweep_s = 0.0
-        self.held_prefixes: set[str] = set()  # prefixes whose tasks wait for storage quota
+        # The queue name prefixes that are over their storage quota, so that their tasks stay in the inbox.
+        self.held_prefixes: set[str] = set()
         self.passes = 0  # the number of completed passes
-        self.may_have_tasks = True  # the next round trip should read a batch
+        # True if the inbox may have unread rows, so that the node should read a batch without waiting for a timer.
+        self.may_have_tasks = True
 
     @property
     def seen(self) -> str | None:
@@ -129,7 +136,7 @@ class Inbox:
         return None
 
     def advance(self, batch: InboxBatch) -> None:
-        """Move past a batch whose rows ``append`` has deleted or skipped."""
+        """Move the cursor past a batch. Call this after the SQL function ``append`` has processed the batch's rows."""
         self._move_to(batch.next_cursor)
         if reasons := [reason for reason in batch.reasons if reason is not None]:
             _log.warning("SQL inserts were rejected", count=len(reasons), reason=reasons[0])
@@ -171,7 +178,7 @@ def prepare(
 
 
 def decode_tasks(entry: bytes) -> list[op.Operation]:
-    """Return the operations of an entry that consists of the ``segments`` of a batch."""
+    """Decode a log entry of tasks that were inserted by SQL: a series of segments, each preceded by its length."""
     operations = []
     offset = 0
     while offset < len(entry):

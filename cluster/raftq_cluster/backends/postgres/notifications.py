@@ -34,7 +34,7 @@ from raftq_cluster.config import StartError
 from raftq_cluster.version import VERSION
 
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
-POLL_S: Final = 0.05  # polling interval without notifications
+POLL_S: Final = 0.05  # how often the log is polled if LISTEN/NOTIFY is not available
 RUNNING_S: Final = 5  # a node counts as running for this long after its last heartbeat
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
 # An SQL expression that lets a commit skip the wait for the disk and standbys. It is used for notifications and
@@ -43,7 +43,8 @@ _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
 _NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
 # Longer payloads are not parsed: any database role can send a notification, and ``int`` raises on a very long string.
 _MAX_INDEX_DIGITS: Final = 19
-# Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Peer.
+# The heartbeat statement. It deletes the rows of expired nodes, and writes this node's row. It returns the rows of the
+# other nodes, with columns that match the fields of ``Peer``.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
@@ -108,11 +109,12 @@ class Peer(NamedTuple):
 
 
 class InsertLimits(NamedTuple):
-    """The columns of the table ``store`` that a node publishes."""
+    """The limits that a node writes to the table ``store``, so that the SQL function ``insert`` can enforce them."""
 
     max_value_bytes: int
     is_full: bool
-    full_prefixes: list[str]  # tasks of these prefixes wait in the inbox for their storage quota
+    # The queue name prefixes that are over their storage quota. Their tasks stay in the inbox until there is room.
+    full_prefixes: list[str]
 
 
 class Reader(Protocol):
@@ -165,7 +167,7 @@ class Peers:
         self.failures = (self._heartbeats, self._limits, self._notices)
         self._mismatch = LastingFailure("this replica differs from those of other nodes")
         self._has_rejected = False  # the table ``rejected`` has rows
-        self.others: Sequence[Peer] = ()  # as of the last heartbeat
+        self.others: Sequence[Peer] = ()  # the other nodes, as of the last heartbeat
         # Compares this node's state hashes with those of the other nodes. The backend adds a hash for each entry.
         self.hashes = HashCheck(Applied(*START, ""))
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
@@ -237,7 +239,8 @@ class Peers:
     async def raise_format(self, number: int) -> bool:
         """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
-        # This failure is only logged, not published as a warning, because the caller gets an error.
+        # Keep this object out of ``self.failures``, which become node warnings. The caller already learns of a failure
+        # from the result.
         failure = LastingFailure("the log format cannot be raised")
         return await self._try_fetch(failure, sql, number) is not None
 

@@ -1,8 +1,13 @@
-"""Find the server that has the current log, and open all connections of a node to it.
+"""Find the PostgreSQL primary among the configured hosts, and open all connections of a node to it.
 
-A host is chosen only if it reports that it is writable, no responding host has a newer epoch, and it passes the checks
-in ``Primary._check``. Only the log's connection searches for a host. All other connections use the same host, so that
-none of them stays on an old primary.
+A host is chosen only if all of this is true:
+
+- It reports that it is writable.
+- No responding host has a newer epoch. The epoch increases with each change of the primary.
+- It passes the checks in ``Primary._check``.
+
+The search runs only when the node opens its connection for the log. All other connections follow to the same host, so
+that none of them stays on an old primary.
 """
 
 import asyncio
@@ -31,7 +36,7 @@ FROM (SELECT) one LEFT JOIN (SELECT server, epoch FROM {schema}.log ORDER BY ind
 
 
 class Primary:
-    """The host that a node uses, and what the node knows about its log."""
+    """The PostgreSQL host that this node uses as the primary, with the epoch and cluster id found there."""
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -41,7 +46,8 @@ class Primary:
         # Describes the server's ``synchronous_commit`` setting, for ``Status.durability``.
         self.durability = ""
         self._address: Address | None = None
-        self._searcher: Connection | None = None  # the result of the last ``find``
+        # The connection that the last call of ``find`` has returned.
+        self._searcher: Connection | None = None
         self._followers: WeakSet[Connection] = WeakSet()
         # The timeouts of the running calls of ``connect``. ``find`` expires them to abort those calls.
         self._attempts: set[asyncio.Timeout] = set()

@@ -19,10 +19,10 @@ from raftq_cluster.core.rules import FIRST
 
 # A no-op has no payload. It marks a time without a working leader, so applying it extends leases.
 NOOP: Final = 0x01
-CONFIG: Final = 0x10  # the whole member list follows
+CONFIG: Final = 0x10  # the entry contains the complete member list
 # A PROPOSALS entry has the id (``Origin``) of each proposal, and then the encoded operations.
 PROPOSALS: Final = 0x11
-FORMAT: Final = 0x12  # a number follows; later entries have that format
+FORMAT: Final = 0x12  # the entry contains the number of the log format that later entries use
 
 # A longer member list is rejected as damaged. No real cluster comes near this size.
 MAX_MEMBERS: Final = 64
@@ -38,7 +38,7 @@ Origin: TypeAlias = tuple[int, int]
 
 
 class FormatTooNewError(Exception):
-    """The log has a format that this version cannot read, so the node must stop. The message is one sentence."""
+    """The log has a format that this version of raftq cannot read, so the node must stop."""
 
     def __init__(self, number: int, reads: int) -> None:
         super().__init__(
@@ -51,9 +51,10 @@ class Member(NamedTuple):
     """A node of the cluster. A learner (``voter`` is false) receives the log, but has no vote."""
 
     id: str
-    peer: str  # HOST:PORT for the other members; "" if the node has no peer port
+    peer: str  # the HOST:PORT at which other members reach this node; "" if it has no peer port
     voter: bool
-    data_dir_id: str = ""  # a node with a new data directory counts as a different member
+    # The random id of the node's data directory. A node that returns with a new directory counts as a different member.
+    data_dir_id: str = ""
     is_joining: bool = False  # a learner that becomes a voter once it has caught up
 
     @property
@@ -66,7 +67,10 @@ Members: TypeAlias = tuple[Member, ...]
 
 
 def proposals_command(origins: Sequence[Origin], body: bytes) -> bytes:
-    """Return a ``PROPOSALS`` command. ``body`` is from ``codec.entries``, and has one proposal for each origin."""
+    """Encode a log entry of the kind ``PROPOSALS``.
+
+    ``body`` has the proposals, as encoded by ``codec.entries``. ``origins`` has the id of each, in the same order.
+    """
     flat = [number for origin in origins for number in origin]
     return _PROPOSALS_PREFIX + msgspec.msgpack.encode((flat, body))
 

@@ -103,8 +103,10 @@ class GroupCommit:
         self._appended_s = 0.0
         self._unanswered = 0  # proposals that are appended and have no response yet
         # The next entry waits until about ``_answered + _queued_before`` proposals are queued, or until the deadline.
-        self._answered = 0  # proposals just completed, whose clients may send more
-        self._queued_before = 0  # proposals that were already queued when those completed
+        # The number of proposals that have just been answered. Their clients may soon send new proposals.
+        self._answered = 0
+        # The number of proposals that were already queued when those answers were sent.
+        self._queued_before = 0
         self._deadline_s = 0.0
         # Whether the next entry is being delayed, and the queue's length when that delay began.
         self._is_waiting = False
@@ -112,12 +114,16 @@ class GroupCommit:
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
         # After a wait that gained nothing, waiting is suspended for 1, 3, 7, ... entries. That count includes the entry
         # that waited in vain.
-        self._backoff = 0  # the length of the last backoff; 0 after a useful wait
+        # The number of entries for which waiting was last suspended; 0 if the last wait was useful.
+        self._backoff = 0
         self._backoff_left = 0
 
     @property
     def waits_for_clients(self) -> bool:
-        """Whether the next entry may wait for clients' next requests; False during a backoff."""
+        """Whether the next log entry may be delayed to collect more proposals.
+
+        After a delay that was useless, this is False for some entries.
+        """
         return not self._backoff_left
 
     def note_responded(self) -> None:
@@ -156,7 +162,11 @@ class GroupCommit:
         return False
 
     def _end_wait(self, queued: int) -> None:
-        """Stop the timer. Back off if the wait gained nothing, or fewer than half of the clients sent more."""
+        """Stop waiting for more proposals. If the wait was useless, suspend waiting for the next entries.
+
+        A wait was useless if no proposal arrived during it, or if fewer than half of the clients that had just been
+        answered sent a new proposal.
+        """
         self._is_waiting = False
         if self._timer is not None:
             self._timer.cancel()
@@ -192,9 +202,10 @@ class Pipeline:
         self._monotonic = monotonic
         self._timer = RoundTimer(asyncio.get_running_loop(), callback)
         self._appended_s = -inf
-        # The time of the last commit, or of the last append with nothing in flight.
+        # When the log last made progress: an entry was committed, or was appended while no other was uncommitted.
         self._advanced_s = -inf
-        # Since when proposals have been waiting behind an uncommitted entry, in the queue or in the log.
+        # The time since which proposals have been waiting for an earlier entry to commit; infinity if none waits. Both
+        # queued and already appended proposals count.
         self._blocked_since_s = inf
         self._has_stalled = False
 
@@ -208,7 +219,8 @@ class Pipeline:
             return True
         left_s = self._appended_s + MAX_WAIT_S + in_flight * SPACING_S - now_s
         if left_s > 0:
-            self._timer.set(max(left_s, 0.001))  # uvloop rounds to milliseconds
+            # Wait at least 1 ms, because uvloop rounds delays to milliseconds, and a delay of 0 would fire at once.
+            self._timer.set(max(left_s, 0.001))
         return left_s > 0
 
     def note_committed(self, *, has_more: bool) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import RpcReply, RpcRequest
 
-MAX_CALLS: Final = 64  # requests from other members that this node handles at the same time
+MAX_CALLS: Final = 64  # the most requests from other members that this node handles at once
 
 
 class RpcError(Exception):

@@ -1,17 +1,19 @@
-"""Require extra permissions for a move that achieves more than a delete followed by an insert could.
+"""Require extra permissions for moving a task between queues.
 
-As in EntroQ, a move needs ``delete`` on its source and ``insert`` on its destination (``authorization``). But unlike
-those two, it keeps the task, with all that the task owns or is linked to. So a move to another function also needs:
+Every move needs ``delete`` on the source queue and ``insert`` on the destination (see ``authorization``). But a moved
+task keeps its data and its links to other tasks. So a move to the queue of another function needs more:
 
-    because the task                                          on the source        on the destination
-    keeps its value, error or other data                      read or claim
-    is *linked*: it has logs, a key, a parent or dependents   change
-    brings logs or a parent                                                        read and change
-    keeps its value, with any job header, into an app                              read and change
+- If the task keeps its value, error or other data: ``read`` or ``claim`` on the source.
+- If the task is *linked* (it has logs, a key, a parent or dependents): ``change`` on the source.
+- If the task has logs or a parent: ``read`` and ``change`` on the destination.
+- If the task keeps its value and enters a queue of an app: ``read`` and ``change`` on the destination.
 
-A function's work, dead-letter and done queues count as one place, so a requeue needs nothing more. Even among those
-queues, ``change`` is needed to give a child an outcome, and to replace the value of a task that is linked or keeps its
-job header or result.
+Those rules do not apply among the work, dead-letter and done queues of one function, as in a requeue. Such a move needs
+``change`` only in these cases:
+
+- It ends a child task, and so sends an outcome to the parent.
+- It replaces the value of a linked task.
+- It replaces a task's value, but keeps the job header or result.
 """
 
 from collections.abc import Callable, Iterator
@@ -79,8 +81,8 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
                 yield row.id, permission, queue
         if row is not None and _rewrites_dead_letter(row, change, facts):
             rewritten.append(row.id)
-    # A delete in the holder's name counts as a success, and any client can send that name. So require ``change`` if
-    # another task will read the outcome.
+    # A task counts as succeeded if it is deleted under the name of the worker that holds it. Any client can send that
+    # name, and so fake a success. Therefore require ``change`` if a parent or a dependent will read the outcome.
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
@@ -112,15 +114,15 @@ def _of_move(
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     keeps_value = change.value is None
     keeps_header = op.ChangeOptions(*change.options).job_header is None
-    # Replacing the value but keeping the job header or result needs ``change``. Otherwise a client could make a flag
-    # such as ``validated``, which a worker has set for the old value, vouch for the new one.
+    # Replacing the value but keeping the job header or result needs ``change``. Otherwise a client could swap in an
+    # unchecked value, while the header still says that the value is ``validated``.
     if not keeps_value and (
         result_of(row.optional) or (keeps_header and job_header_of(row.optional))
     ):
         yield CHANGE, destination
     if stays or (_is_return(row, destination) and not change.err):
-        # An ended job may be rewritten without ``change``, because a normal requeue removes the outcome from its
-        # header.
+        # Rewriting a linked task needs the permission ``change``. A job that has ended is exempt, because even an
+        # ordinary requeue rewrites the job's header, to remove the outcome.
         may_be_rewritten = is_done_queue(row.queue) and row.kind != WORKFLOW
         is_rewritten = is_linked and op.rewrites(change) and not may_be_rewritten
         if is_rewritten or (is_child and (change.err or role_of(destination) != "work")):
@@ -146,7 +148,11 @@ def _is_return(row: TaskRow, destination: str) -> bool:
 
 
 def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
-    """Return whether ``destination`` belongs to a declared function, or looks like ``APP/NAME`` in another prefix."""
+    """Return whether a move to ``destination`` may hand the task to the workers of an app.
+
+    That is assumed if the queue belongs to a declared function. It is also assumed if the queue's name has the form
+    ``APP/NAME``, and ``APP`` is not the task's current prefix.
+    """
     is_foreign = "/" in destination.lstrip("/") and prefix_of(destination) != prefix_of(row.queue)
     return is_foreign or facts.is_declared(work_queue_of(destination))
 

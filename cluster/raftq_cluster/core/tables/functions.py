@@ -4,9 +4,12 @@ The record of the queue ``APP/NAME`` is the only doc with the key ``NAME`` in th
 ``raftq.jobs.scheduling.deploy_sync`` writes it. Any client with access to the namespace can write it too, so parsing
 never fails: a missing or invalid field gets its default.
 
-A record supplies the options for producers that do not have the function's code. It may be left over from an older
-release, so the enqueuing code takes precedence: an implementation overrides any record, and a stub overrides a record
-that a stub has declared.
+A record may be left over from an older release. So whether its options apply depends on who enqueues the job:
+
+- A producer that has no code for the function gets the record's options.
+- A producer with the function's implementation uses its own options.
+- A producer with a stub (a declaration without the implementation) gets the record's options only if the implementation
+  has written the record.
 """
 
 import json
@@ -44,14 +47,16 @@ class Function(NamedTuple):
     """The options that a function record declares."""
 
     kind: int
-    keep_ms: int  # 0 if finished jobs are deleted
+    keep_ms: int  # how long a finished job is kept; 0 if it is deleted at once
     expires_ms: int  # 0 if jobs never expire
     # How long the job history keeps the function's runs, or 0 for no history. A queue setting overrides this value.
     history_ms: int
-    pool: str = ""  # the function's worker pool, or "" for the default pool; only queries read it
+    # The function's worker pool, or "" for the default pool. The state machine only reports this value in queries.
+    pool: str = ""
     # ``FROM_CODE`` if the function's implementation has declared it, or ``FROM_STUB`` if only a caller's stub has.
     source: int = FROM_CODE
-    timeout_ms: int = 0  # the timeout of one attempt, or 0 for none; only queries read it
+    # The timeout of one attempt, or 0 for none. The state machine reports the timeout, but does not enforce it.
+    timeout_ms: int = 0
 
 
 def with_defaults(

@@ -44,7 +44,7 @@ class ListView(Generic[T]):
             yield None
 
     def keep(self, position: int) -> None:
-        """Save the member at a position before the position changes."""
+        """Save the item at ``position``, so that the view still yields it after the list has replaced or removed it."""
         if self._read_count <= position < self._size and position not in self._kept:
             self._kept[position] = self._items[position]
 

@@ -1,12 +1,13 @@
 """Find the tasks whose arrival time or lease end has come.
 
-A *waiting* task is delayed or under a lease. It is in two places, and this module keeps both: in its queue's list
-``waiting``, where ``task.pos`` says at which position, and in a bucket here.
+A *waiting* task is delayed or under a lease. This module keeps each waiting task in two structures: its queue's list
+``waiting``, at the index ``task.pos``, and a time bucket.
 
-Each bucket covers 1,024 ms of arrival times and lease ends. A bucket is sorted when it becomes due, or earlier if it
-grows beyond ``MAX_UNSORTED`` tasks. So no step takes long even if very many tasks become due together, and the many
-leases that end early are never sorted. Tasks come out ordered by time, then by insertion number. This order does not
-depend on the buckets, so a state that was restored from a snapshot continues exactly like the original.
+Each bucket covers 1,024 ms. A bucket is sorted only when it becomes due, so the many leases that end early are never
+sorted. A bucket that grows beyond ``MAX_UNSORTED`` tasks is sorted at once, so that no single sort takes long.
+
+Due tasks are returned in order of time, then of insertion. This order does not depend on the buckets, so a state that
+was restored from a snapshot continues exactly like the original.
 """
 
 from collections.abc import Iterator
@@ -86,11 +87,12 @@ class Timers:
     def arrivals(self, now_ms: int, limit: int) -> Iterator[Task]:
         """Remove and yield up to ``limit`` tasks that are due at ``now_ms``, in arrival order.
 
-        Tasks beyond the limit stay due. The caller must exhaust the iterator, because otherwise removed tasks are lost.
+        Tasks beyond the limit stay due. A yielded task is still in its queue's waiting list, so that the caller can
+        save the unchanged queue for snapshots. The caller must follow three rules:
 
-        A task leaves its queue's waiting list only after it was yielded, so that the caller can first save the
-        unchanged queue for snapshots. The caller then makes the task ready or adds it here again, which overwrites its
-        ``pos``. It must not remove a waiting task meanwhile, because that could move this task to another position.
+        - Make each yielded task ready, or pass it to ``add`` again.
+        - Remove no waiting task during the iteration, because that could change the yielded task's list position.
+        - Exhaust the iterator. Otherwise tasks that have already left their bucket are lost.
         """
         self._current = now_ms >> BUCKET_SHIFT
         while limit and self._numbers.size and self._numbers.first() <= self._current:

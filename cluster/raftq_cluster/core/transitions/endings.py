@@ -17,7 +17,8 @@ MAX_OUTCOME_CHARS: Final = 4_000
 # end has doubled. The wait between two checks stays within these bounds.
 MIN_RECHECK_MS: Final = 60_000
 MAX_RECHECK_MS: Final = 3_600_000
-# Maps the reason code of a cancelled task to the phrase for its dependents: "its dependency ID has expired".
+# For each reason code of a cancelled task, the words that complete the message "its dependency ID ...". Tasks that
+# depend on the cancelled task get that message.
 _HOW_IT_ENDED: Final = {
     "expired": "has expired",
     "replaced": "was replaced",
@@ -27,10 +28,14 @@ _HOW_IT_ENDED: Final = {
 
 
 def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None:
-    """Tell a task's dependents and its parent that it has ended. Every end passes through here, exactly once.
+    """Tell a task's dependents and its parent that the task has ended. Called exactly once for each end of a task.
 
-    A task ends when it enters a done queue (``gc=0``), or is deleted from any other queue. ``is_done`` is True for such
-    a move, and for a delete by the task's holder. The task has then succeeded, unless it is cancelled or dead-lettered.
+    A task ends in one of two ways:
+
+    - It moves to a done queue (``gc=0``). ``is_done`` is then True.
+    - It is deleted from any other queue. ``is_done`` is then True only if the worker that holds the task deletes it.
+
+    The task has succeeded if ``is_done`` is True and the task is not cancelled or dead-lettered.
     """
     has_dependents = task.id in state.links.dependents
     is_child = owes_outcome(task.shared.optional)
@@ -56,7 +61,7 @@ def failure_of(state: State, task: Task) -> Failure:
 
 
 def parent_of(state: State, task: Task) -> Task | None:
-    """Return the task that waits for a child's outcome, unless that task is deleted."""
+    """Return the parent workflow that waits for the outcome of ``task``; None if there is none or it was deleted."""
     if not owes_outcome(task.shared.optional):
         return None
     fields = OptionalFields(*task.shared.optional)

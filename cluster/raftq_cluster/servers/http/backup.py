@@ -62,7 +62,7 @@ def _reset_on_close(request: web.BaseRequest, *, is_on: bool) -> None:
     """
     if request.version < HttpVersion11 and request.transport is not None:
         linger = struct.pack("ii", is_on, 0)
-        with suppress(OSError):  # the client has gone
+        with suppress(OSError):  # if the client has disconnected, there is nothing to reset
             connection = request.transport.get_extra_info("socket")
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 

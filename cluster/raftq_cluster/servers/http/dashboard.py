@@ -1,7 +1,7 @@
 """Serve the dashboard at ``/ui/`` and its sign-in endpoints, with headers that protect it from cross-site attacks.
 
 The files are in ``raftq_cluster/dashboard``, except ``lib/queue-settings.js``, which is generated here. After sign-in,
-it uses only the public API, so it can do no more than any other client.
+the dashboard uses only the public API, so it can do no more than any other client.
 """
 
 from functools import cache
@@ -86,7 +86,8 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
 
     async def send_file(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
-        # A page such as ``queues.html`` has no file of its own: the index loads its script from ``pages/``.
+        # A page such as ``queues.html`` has no HTML file. Serve the index page for it, which then loads the script
+        # ``pages/queues.js``.
         is_page = f"pages/{name.removesuffix('.html')}.js" in by_path
         asset = by_path.get(name) or (by_path[INDEX] if is_page else None)
         if asset is None:

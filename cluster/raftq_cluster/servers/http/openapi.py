@@ -219,7 +219,7 @@ def _operator_response(route: OperatorRoute) -> Json:
 
 
 def _parameters(route: VerbSpec) -> list[Json]:
-    """Return a path or query parameter for each field of the request of a verb that takes no body."""
+    """Return the OpenAPI parameters of a route that has no body: a path or query parameter per request field."""
     request_type = VERBS[route.name].request
     schema = _schemas_of(request_type)[request_type.__name__]
     required = schema.get("required", ())
@@ -343,7 +343,7 @@ def _types_omitting_defaults(base: type[msgspec.Struct]) -> Iterator[str]:
 
 
 def _schemas_of(*types: type) -> Json:
-    """Return the schemas of ``types`` and of their nested types, with the rules that the types cannot express."""
+    """Return the JSON schemas of ``types`` and their nested types, adding constraints that msgspec cannot derive."""
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
     # Replace Python's end-of-string anchor "\Z" in all patterns with "$", its equivalent in JSON Schema.
     schemas = msgspec.json.decode(msgspec.json.encode(schemas).replace(rb'\\Z"', b'$"'))
@@ -358,7 +358,8 @@ def _schemas_of(*types: type) -> Json:
             # A signal's "by" gets no pattern, because it names a person and so can contain spaces.
             if not (is_signal and field == "by"):
                 _add_patterns(field, field_schema, validates_names=validates_names)
-        # List invalid combinations under "not", because code generators would turn alternatives into union types.
+        # Forbid invalid combinations of fields with "not". Listing the valid combinations would also work, but code
+        # generators would turn such a list into a union type.
         if invalid := _invalid_combinations(name):
             schema["not"] = {"anyOf": invalid}
         # ``job_header`` is declared as raw JSON, for which msgspec generates no type. So add the type here.

@@ -44,10 +44,10 @@ class BatchPacer:
         self._throttled_tenant = ""
 
     def record_batch(self, request_count: int, took_s: float) -> None:
-        """Set the size of the next batch from the CPU time that starting this batch took."""
+        """Set the size of the next batch. ``took_s`` is the CPU time spent to decode and submit the last batch."""
         self.was_long = took_s > LONG_BATCH_S
         if self.was_long:
-            # Allow as many requests as would have taken LONG_BATCH_S.
+            # Scale the batch size down, so that the next batch takes about LONG_BATCH_S at the same cost per request.
             self.max_batch = int(request_count * LONG_BATCH_S / took_s)
         else:
             self.max_batch = MAX_BATCH_REQUESTS

@@ -42,7 +42,7 @@ class TokenSession(NamedTuple):
 
 
 class Authenticator:
-    """Gives clients access to one service.
+    """Checks clients' tokens, and gives each client a view of the service that has its token's permissions.
 
     Args:
         service: the service with all permissions.
@@ -127,8 +127,8 @@ class Authenticator:
         """Get a token from the identity provider for a person who signs in on the dashboard from ``address``.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not respond; ``not_found`` without
-            tokens.
+            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not respond; ``not_found`` if this
+                node does not use tokens.
         """
         if self._tokens is None:
             raise Refusal("not_found", "clients of this node need no token")

@@ -1,10 +1,9 @@
-"""Add to the reports of workflows why their children and their cancellations are waiting.
+"""Extend workflow reports with the reasons why a child is not running, or why a cancellation has not finished.
 
-Neither a workflow's journal nor its status has that information.
+A workflow's journal and status lack that information. So this module sends a ``reason`` request to the shard of each
+task, because only that shard knows the pauses and the workers of the task's queue.
 
-The children are read with the client's own permissions, because a reason can name workers and quote an error. Reasons
-come from the verb ``reason``, which runs on the task's shard: only that shard knows the pauses and the workers of the
-task's queue.
+The children are read with the client's own permissions, because a reason can name workers and quote an error.
 """
 
 from typing import Final
@@ -44,7 +43,7 @@ async def _ask(call: Call, service: ServiceApi, id_: str) -> Reason:
     request = ReasonRequest(id=id_, consistency="stale")
     try:
         reason: Reason = (await call(service, "reason", request))[1]
-    except Refusal:  # the task may have been deleted meanwhile
+    except Refusal:  # do not fail the whole report if, for example, the task was just deleted
         return Reason(code="busy", text="its state is unknown")
     return reason
 

@@ -57,14 +57,14 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T]) -> T:
     """Decode a large request.
 
     Raises:
-        Refusal: ``bad_request``, ``invalid``; ``too_large``: too much of it is not values.
+        Refusal: ``bad_request``, ``invalid``; ``too_large``: the request is too large even without its values.
     """
     run = partial(_decode, body, type_, service.limits.max_envelope_bytes)
     return await service.quotas.thread_scheduler.run(service.tenant, run)
 
 
 def _decode(body: bytes, type_: type[T], max_envelope_bytes: int) -> T:
-    """Decode a request, after checking its size without its values.
+    """Decode a request. Refuse it if its envelope (everything except the values) exceeds ``max_envelope_bytes``.
 
     The check comes first because millions of small items would take seconds and gigabytes to decode.
     """

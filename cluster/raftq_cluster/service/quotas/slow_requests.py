@@ -30,7 +30,8 @@ T = TypeVar("T")
 class FairScheduler:
     """Decides which slow request starts next. Use it from one event loop only.
 
-    Only :meth:`hold_slot` counts a request as in progress. With the other methods, call :meth:`began` yourself.
+    ``hold_slot`` counts a request as in progress automatically. If you start a request in another way, call ``began``
+    and ``ended`` yourself.
     """
 
     def __init__(self) -> None:
@@ -111,8 +112,8 @@ class ThreadScheduler:
     async def run(self, tenant: str, function: Callable[[], T]) -> T:
         """Call ``function`` in a thread, and return its result.
 
-        A thread cannot be stopped, so a cancellation takes effect only when the thread has ended. Until then the caller
-        keeps its quotas, and a client gains nothing by cancelling its requests.
+        A thread cannot be stopped, so a cancellation takes effect only when the thread has ended. Until then the
+        request still counts against its quotas, so a client cannot evade them by cancelling requests.
         """
         async with self._locks.setdefault(tenant, asyncio.Lock()), self._threads:
             result = asyncio.get_running_loop().run_in_executor(None, function)
@@ -129,5 +130,5 @@ class ThreadScheduler:
 
 
 def _grant(slot: asyncio.Future[None]) -> None:
-    if not slot.done():  # the future is done if its caller was cancelled
+    if not slot.done():  # skip a waiter that was cancelled, whose future is already done
         slot.set_result(None)

@@ -111,8 +111,8 @@ def fork_refusal(task: wire.Task) -> str:
         complete = command_line("raftq fork", incomplete.id)
         return f"{task.id} is an incomplete fork. To complete it: {complete}"
     if task.parent:
-        # A child cannot be forked, because its parent waits for it, has used its result, or may have compensated for
-        # it.
+        # Refuse to fork a child workflow. Its parent depends on the original child: the parent is waiting for the
+        # outcome, or has already acted on the outcome.
         instead = command_line("raftq fork", task.parent)
         return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
     if task.queue == work_queue_of(task.queue):
@@ -218,7 +218,10 @@ class Fork(NamedTuple):
 
 
 def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs) -> Fork:
-    """Plan the fork ``id_`` of ``old``, from the step that :func:`fork_step` selects. Raises ``invalid``."""
+    """Plan a fork: a new workflow ``id_`` that reuses the journal of the workflow ``old`` up to a step.
+
+    ``fork_step`` selects that step. Raises the ``Refusal`` ``invalid`` if the fork is not possible.
+    """
     if logs.inbox is None:
         # Refuse a partly read journal, because the unread entries may record compensations.
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")

@@ -1,7 +1,7 @@
 """Give a node its identity: read it from the data directory, or form or join a cluster (``bootstrap``) and store it.
 
-The data_dir_id is on disk before another node hears of it, and the cluster id before the node takes part in the
-cluster.
+Ids are saved before they are used, so that a crash cannot lose them. The id of the data directory is saved before it is
+sent to another node. The cluster id is saved before this node takes part in the cluster.
 """
 
 import logging

@@ -1,6 +1,6 @@
 """A node's bootstrap plan: how it finds its cluster, according to its flags. Pure.
 
-    neither flag                         ``Standalone``
+    no --initial-cluster, no --join      ``Standalone``
     --initial-cluster, perhaps --join    ``InitialCluster``
     only --join                          ``JoinCluster``
 
@@ -52,7 +52,8 @@ def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str)
     ``peer`` is the node's address, by which that name is found.
 
     Raises:
-        StartError: ``--initial-cluster`` does not list this node. With a configured id and ``--join``, it need not.
+        StartError: ``--initial-cluster`` does not list this node. That is allowed only if the node has both a
+            configured id and ``--join``.
     """
     if not isinstance(plan, InitialCluster):
         return configured_id or generated_id

@@ -22,7 +22,10 @@ _MAX_VALUE_BYTES: Final = MAX_ENTRY_BYTES
 
 
 class IncomingValues:
-    """The values of one received snapshot. Implements ``storage.snapshots.Attachments``. All methods block."""
+    """Writes the task values that arrive with a snapshot to this node's value files.
+
+    Implements ``storage.snapshots.Attachments``. All methods block.
+    """
 
     def __init__(self, files: ValueFiles, formats: Formats) -> None:
         self._files = files

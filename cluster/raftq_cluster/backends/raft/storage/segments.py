@@ -86,7 +86,7 @@ class ActiveSegment(NamedTuple):
 
     file: File
     end: Position  # end of the last record; all records before it are on disk
-    size: int  # bytes reserved
+    size: int  # the preallocated size of the file, in bytes
     # How far the log was synced according to the latest MARK (bookkeeping) record.
     marked: Position = Position(0, 0)
     content_end: Position = Position(0, 0)  # end of the last record that is not a MARK
@@ -107,13 +107,13 @@ class SegmentWriter:
     After a roll, ``synced`` is in an earlier segment until the next sync ends.
     """
 
-    # The active segment. ``_activate`` sets these at the start and at each roll.
+    # The following fields describe the segment that is being written. ``_activate`` sets them for each new segment.
     _file: File
     _number: int
     # The initial value of the segment's CRCs.
     _seed: int
     _written: int  # the offset at which the buffered batch will be written
-    _end: int  # the offset after that batch, including its MARK
+    _end: int  # the offset at which the buffered batch will end, counting its leading MARK record
     _size: int  # the preallocated bytes
 
     def __init__(
@@ -132,8 +132,8 @@ class SegmentWriter:
         self._on_roll = on_roll
         self._segment_bytes = segment_bytes
 
-        # The buffered batch.
-        self._in_batch = False  # whether a batch is open; ``_end`` then includes space for its MARK
+        # The next three fields hold the batch of records that is buffered for the next write.
+        self._in_batch = False
         # The headers and bodies of the batch's records, without the MARK record that starts the batch.
         self._parts: list[bytes] = []
         self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
@@ -141,14 +141,14 @@ class SegmentWriter:
         # succeeds; any other error is permanent.
         self._write_error: StorageError | None = None
 
-        # What the next sync must also cover after a rollover to a new segment.
+        # After a rollover to a new segment, the next sync must also cover the full segments and the directory.
         self._full_segments: list[File] = []  # oldest first; each stays open until it is synced
         self._is_directory_dirty = False
 
         # How far the log is on disk. Each batch starts with a MARK record that stores this position.
         self.synced = active.end
         self._marked = active.marked  # the value of ``synced`` in the latest MARK
-        self._content_end = active.content_end  # the end of the last written record, MARKs aside
+        self._content_end = active.content_end  # where the last written non-MARK record ends
 
         # The commit index that the next MARK record will store.
         self.commit_index = commit_index
@@ -157,9 +157,9 @@ class SegmentWriter:
 
         # The floor is the number of the oldest segment that the log still needs. A new floor is requested, then
         # written, then synced, so durable_floor <= _written_floor <= floor.
-        self.floor = floor  # requested by ``raise_floor``
-        self._written_floor = floor  # in the latest MARK
-        self.durable_floor = floor  # in the latest MARK that is synced
+        self.floor = floor  # the floor that ``raise_floor`` has requested
+        self._written_floor = floor  # the floor in the last written MARK record
+        self.durable_floor = floor  # the floor in the last synced MARK record
 
         # What ``synced`` and ``durable_floor`` become when the sync in progress has finished.
         self._syncing_end = self.synced
@@ -211,7 +211,10 @@ class SegmentWriter:
         self._end += size
 
     def reserve(self, size: int) -> None:
-        """Make sure that ``size`` more bytes fit, in addition to one MARK. Raises as ``add`` does."""
+        """Roll over to a new segment unless this one has room for ``size`` bytes and a MARK (bookkeeping) record.
+
+        Raises the same errors as ``add``.
+        """
         if self._write_error is not None:
             raise self._write_error
         if self._end + MARK_BYTES + size > self._size - _SPARE_BYTES:
@@ -251,7 +254,7 @@ class SegmentWriter:
             self._begin_batch()
 
     def raise_floor(self, floor: int) -> None:
-        """Make the next MARK record that segments below ``floor`` no longer belong to the log."""
+        """Declare the segments with numbers below ``floor`` obsolete. The next batch writes that number to disk."""
         self.floor = floor
 
     def flush(self) -> None:

@@ -93,12 +93,13 @@ class PeerNetwork:
         self._advertise = advertise
         self._random = random
 
-        # Which peers are trusted.
+        # The following fields decide which peers are trusted.
         self._tls_files = tls
-        self._contexts: TlsContexts | None = None  # loaded from those files by ``start``
+        self._contexts: TlsContexts | None = None  # ``start`` loads these from ``_tls_files``
         self._insecure = insecure
         self.trust = Trust(secret, tls is not None)
-        self.shards: ShardGate | None = None  # set by ``open_to_shards``
+        # Decides which nodes of other shards may connect. None until ``open_to_shards`` is called.
+        self.shards: ShardGate | None = None
 
         # Inbound connections. Each stays in ``_pending_handshakes`` until it is identified as a member's.
         self._server: Listener | None = None
@@ -109,7 +110,7 @@ class PeerNetwork:
 
         # Outbound connections, by node id. ``_update_routes`` keeps one to each node in ``_peer_addresses`` or
         # ``_advertised_addresses``.
-        self._peer_addresses: dict[str, str] = {}  # from ``set_peers``
+        self._peer_addresses: dict[str, str] = {}  # the addresses passed to ``set_peers``
         # The addresses that connected peers advertise, where these differ from ``_peer_addresses``.
         self._advertised_addresses: dict[str, str] = {}
         self._routes: dict[str, PersistentConnection] = {}
@@ -276,7 +277,7 @@ class PeerNetwork:
         return "" if self._contexts is None else self._contexts.failure
 
     def _tls_options(self) -> TlsOptions | None:
-        """Return the listener's TLS options, with a refusal in plain text for nodes that connect without TLS."""
+        """Return the listener's TLS options. They include the unencrypted refusal for a node that does not use TLS."""
         contexts = self._contexts
         if contexts is None:
             return None
@@ -359,7 +360,7 @@ class PeerNetwork:
             # configuration does not list yet, and that needs this node's replies.
             self._advertised_addresses[peer] = hello.address
             self._update_routes()
-        elif self._advertised_addresses.pop(peer, None):  # it is back at its configured address
+        elif self._advertised_addresses.pop(peer, None):  # the peer uses its configured address
             self._update_routes()
         if peer in self._routes:
             self._routes[peer].reconnect_now()
