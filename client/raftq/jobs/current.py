@@ -38,7 +38,10 @@ class CurrentJob(MigrationHints):
         self.group = state.task.group
         """The job's ``group=``, or "". A middleware of a batch job sees "" if the batch has several groups."""
         self.headers = job_state.app_headers(state.task)
-        """The headers from :meth:`App.headers`. A middleware of a batch job sees only those that all jobs share."""
+        """The job's headers, from :meth:`App.headers`.
+
+        A middleware of a batch job sees only the headers that all jobs of the batch share.
+        """
         self.name = state.name
         """The name of the job's function."""
         self.queue = state.task.queue
@@ -126,7 +129,9 @@ class CurrentJob(MigrationHints):
 
     @property
     def is_worker_stopping(self) -> bool:
-        """Whether the worker is stopping, as in a deploy. The job then has ``--drain`` to finish (default 20 s).
+        """Whether the worker is stopping, as in a deploy.
+
+        The job must then finish within the worker's ``--drain`` time (default 20 s).
 
         A long job can save its progress and raise ``Snooze("0s")``, so that another worker continues it.
         """

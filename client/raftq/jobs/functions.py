@@ -1,8 +1,8 @@
 """The functions that ``@app.job`` returns, and how they are enqueued.
 
-``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless a batch, the
-running job or the caller's transaction takes it. The id of the task is random, and the job's key is a field of
-the task, which the cluster keeps unique.
+``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless the insert is
+to be committed later: with ``app.batch()``, with the running job, or in the caller's database transaction. The id of
+the task is random, and the job's key is a field of the task, which the cluster keeps unique.
 """
 
 import dataclasses
@@ -179,7 +179,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             raise TypeError("history= is True or False here; the decorator sets the retention")
         if isinstance(after, Job):
             raise TypeError(_AFTER_IS_A_LIST)
-        after = list(after)  # a generator can be read only once
+        # Copy ``after`` into a list, because it is read twice and may be a generator.
+        after = list(after)
         if not all(isinstance(job, Job) for job in after):
             raise TypeError(_AFTER_IS_A_LIST)
         order = self._spec.config.order or "priority"
@@ -258,10 +259,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         The result is None if the schedule is paused or has ended.
 
         ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names
-        it. The same key replaces the schedule, but keeps its pause and a run that is due. The next run moves only if
-        the times have changed, so the call is safe to repeat. It takes effect at once, even in a job or in
-        ``app.batch()``. If the arguments have changed, a previous run that is still waiting is cancelled at the next
-        scheduled time. A schedule without further runs is deleted.
+        the schedule. Another call with the same key replaces the schedule, but a paused schedule stays paused, and a
+        due run stays due. The next run moves only if the times have changed, so the call is safe to repeat. It takes
+        effect at once, even in a job or in ``app.batch()``. If the arguments have changed, a previous run that is still
+        waiting is cancelled at the next scheduled time. A schedule without further runs is deleted.
 
         Runs get the options ``group``, ``priority``, ``keep``, ``expires`` and ``history``, but not the key.
         To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.
@@ -532,7 +533,7 @@ def _encode_arguments(
     if (scalars := arguments.encode_scalars(args, kwargs)) is not None:
         metas = arguments.positional_metas(args)
         return scalars, {META: metas} if metas else None, {}
-    parents: dict[str, Job[Any]] = {}  # by id
+    parents: dict[str, Job[Any]] = {}  # the jobs that are passed as arguments, by id
     hinted: set[str] = set()
 
     def encode_hook(argument: Any) -> Any:

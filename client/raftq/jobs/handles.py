@@ -76,7 +76,7 @@ S = TypeVar("S", bound="Job[Any]")
 R_co = TypeVar("R_co", covariant=True)
 
 WAIT_S: Final = 20  # how long one request waits for a job to change
-# The minimum timeout for the first read of ``result``, so that timeout=0 works.
+# ``Job.result`` allows at least this long for its first read of the job, so that ``timeout=0`` can return a result.
 FIRST_READ_S: Final = 1.0
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
 # Matches a key that looks like a job id. The caller has then probably written job(ID) instead of job(id=ID), so the
@@ -89,20 +89,23 @@ class Status:
     """A snapshot of a job's state."""
 
     state: Open[State]
-    """A later version of the nodes may add states. Only ``finished`` means success."""
+    """The job's state. Only ``finished`` means success. Newer nodes may report states that are not listed here."""
     reason: str
     """A sentence that says why the job is not running, or why it was cancelled; "" if it runs or has finished.
 
     For a workflow in progress, it says what the workflow is doing, such as "40 of 150 children done".
     """
     attempt: int
-    """The number of failed runs since the enqueue or requeue. For a workflow, the failures of its retrying steps."""
+    """The number of failed runs since the job was enqueued or requeued.
+
+    For a workflow, it is the number of failures of the steps that are being retried.
+    """
     error: str
     """The error of the last failed run, with its traceback."""
     progress: Any
     """The progress that the function has set with ``current_job().progress`` or ``flow.progress``, or None."""
     group: str
-    """The job's group, or "". Check it before you act on an id that a tenant has sent."""
+    """The job's group, or "". If a tenant has sent you the job's id, use this to check that the job is theirs."""
     key: str
     """The job's key, or ""."""
 
@@ -163,7 +166,8 @@ async def job_not_found(
     If the node's recent events show that a worker has ended the job, the message says when. Otherwise the message is
     ``default``.
     """
-    with suppress(RaftqError):  # best effort
+    # The events only improve the message, so ignore a failure to read them.
+    with suppress(RaftqError):
         events = (await client.task_events(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
             ago = format_duration(max(0, await client.time() - last.at))
@@ -186,7 +190,7 @@ class JobRef:
         self.key = key
         self.is_by_key = is_by_key
         self.has_id = not is_by_key
-        # The jobs that this job waits for, by the ids that they had when it was prepared.
+        # The jobs that this job waits for. Each is keyed by the id that it had when this job's insert was built.
         self.dependencies: dict[str, JobRef] = {}
         # If several jobs in one batch have the same key, only one job is sent. This lists the references of the later
         # jobs, which must get the same id as this reference.
@@ -197,7 +201,7 @@ class JobRef:
         self.start: Insert | None = None
 
     def found(self, id_: str) -> None:
-        """Record the id from a response."""
+        """Record the job's id, which a node's response has reported."""
         self.id = id_
         self.has_id = True
 
@@ -341,7 +345,8 @@ class Job(MigrationHints, Generic[R_co]):
             reason = "a person or another program has to finish it"
         elif state != "finished" and (state != "running" or spec_of(self.function).is_workflow):
             silent = {"ended"} if spec_of(self.function).is_workflow else {"running", "ended"}
-            with suppress(NotFound):  # the job has just ended
+            # If the job has ended and was deleted since it was read, leave the reason empty.
+            with suppress(NotFound):
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in silent else waiting.text
         return Status(
@@ -552,7 +557,8 @@ class Job(MigrationHints, Generic[R_co]):
                     reason += await _external_job_hint(client, self.function.app)
                 if error_line := status.error.partition("\n")[0]:
                     reason += f"; last error: {error_line}"
-            except JobNotFound:  # the job has ended meanwhile
+            except JobNotFound:
+                # The job has ended and was deleted meanwhile. Report that, rather than a timeout.
                 raise
             except RaftqError as error:
                 reason = str(error)
@@ -634,7 +640,7 @@ def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     if run is None:
         return
     current = run.state()
-    # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
+    # A job is not the caller's own if ``is_new`` is false: the enqueue then found an existing job with the same key.
     is_own_job = job.is_new and ref_of(job).id in current.enqueued
     if is_own_job or not is_decided:
         raise Reject(

@@ -26,13 +26,13 @@ State: TypeAlias = JobState
 _UNIQUE_BYTES: Final = 16
 # A job that is passed as an argument is encoded as a dict. This key of that dict holds the job's id.
 JOB: Final = "#job"
-# Reasons for ``Task.cancelled``.
+# The value of ``Task.cancelled`` for a job that has expired.
 EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
-JOBS: Final = "jobs"  # the ids of the jobs among the arguments
+JOBS: Final = "jobs"  # this field lists the ids of the jobs that were passed as arguments
 
-PROGRESS: Final = "progress"  # the header field that the job's function sets
+PROGRESS: Final = "progress"  # this header field holds the progress that the job reports
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 # This field says since when the job's arguments have not matched the workers' code, in ms since the epoch.

@@ -45,7 +45,7 @@ _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_j
 
 
 class BatchCall:
-    """One call for the tasks of a batch. The handler gets the first task and this object.
+    """One call of a handler for a whole batch of tasks. The handler's arguments are the first task and this object.
 
     The handler returns an outcome for each of :attr:`contexts` that it has not passed to :meth:`leave`. An outcome is
     what the handler of a single task would return, or the exception that it would raise.
@@ -112,7 +112,8 @@ class BatchCall:
             self._work = handler.start(
                 services.threads, task, self, attempt=self._attempt, variables=variables, name=name
             )
-        except RuntimeError as error:  # the system cannot start a thread
+        except RuntimeError as error:
+            # The system cannot start a thread, so treat that as a failure of the call.
             self._work = services.threads.loop.create_future()
             self._work.set_exception(error)
         self._work.add_done_callback(lambda _work: log.close())
@@ -173,11 +174,12 @@ class BatchCall:
     def _end(self, context: Context, outcome: object) -> None:
         _, future = self._waiting.pop(context)
         self._interrupted.pop(context, None)
-        if future.done():  # the run was abandoned
+        if future.done():  # the run was abandoned, so nobody waits for its outcome
             return
         if isinstance(outcome, asyncio.CancelledError):
             future.cancel()
-        elif isinstance(outcome, StopIteration):  # ``Future.set_exception`` refuses this class
+        elif isinstance(outcome, StopIteration):
+            # ``Future.set_exception`` refuses ``StopIteration``, so report a ``RuntimeError`` instead.
             future.set_exception(RuntimeError(f"the handler returned {outcome!r}"))
         elif isinstance(outcome, BaseException):
             future.set_exception(outcome)

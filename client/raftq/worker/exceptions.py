@@ -69,9 +69,9 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     The job then goes behind the ready jobs of its queue. It keeps its place if the order is ``strict``, or if ``delay``
     is 0 and the worker is stopping.
 
-    With ``scope="group"``, its whole group waits with it in its queue, but at most a day, or until an operator resumes
-    it. ``scope="queue"`` holds back the whole queue. ``reason``, of which 200 bytes are kept, tells operators why. In a
-    workflow's step, it snoozes only that step, whatever its ``scope``.
+    With ``scope="group"``, all jobs of the same group in this queue wait too. They wait at most a day, and an operator
+    can resume them earlier. ``scope="queue"`` holds back the whole queue. ``reason`` tells operators why; 200 bytes of
+    it are kept. In a workflow's step, ``Snooze`` delays only that step, whatever the ``scope``.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A worker's configuration for one queue: the arguments of ``WorkerControl.handle``, or else the worker's defaults."""
+"""How a worker handles one queue. ``WorkerControl.handle`` sets this per queue, overriding the worker's defaults."""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -30,7 +30,8 @@ class CallHistory:
 
     def __init__(self) -> None:
         self._halvings = FAILURES_PER_SUCCESS
-        self._probes = 0  # the number of probes since the last successful call
+        # How many tasks were retried alone, to test for an outage, since the last successful call.
+        self._probes = 0
         self._probed_ms = 0
 
     def add_success(self, was_restricted: bool) -> None:

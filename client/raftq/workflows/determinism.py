@@ -67,7 +67,7 @@ def _calls_of(function: Any) -> Iterator[tuple[int, Any]]:
         definition: Any = ast.parse(textwrap.dedent("".join(lines))).body[0]
         captured = inspect.getclosurevars(function).nonlocals
     except (OSError, TypeError, SyntaxError, ValueError, IndexError, TokenError):
-        # The function has no source file, or a deploy has replaced the file since the import.
+        # Skip the check if the source is unavailable: there is no source file, or a deploy has replaced it.
         return
     code = function.__code__
     local = {*code.co_varnames, *code.co_cellvars}

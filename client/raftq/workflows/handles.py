@@ -243,7 +243,7 @@ class WorkflowHandle(Job[R_co]):
         await super()._requeue(client)
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
-        """Refused, because only its body can finish a workflow."""
+        """Always raise ``MisuseError``, because a workflow finishes only when its own function returns."""
         del client, result
         raise MisuseError("only its body can finish a workflow: send it a signal, or cancel it")
 

@@ -30,7 +30,7 @@ MAX_REFUSALS: Final = 100
 
 
 class BodyThread:
-    """Runs a ``def`` body as if it were a coroutine."""
+    """Runs the function of a ``def`` workflow (its body) in a thread, so that the event loop can await it."""
 
     def __init__(self, machine: WorkflowMachine) -> None:
         self._machine = machine
@@ -41,7 +41,7 @@ class BodyThread:
         self._responses: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
 
     async def run(self, body: Callable[[], Any]) -> Any:
-        """Start the body, serve its calls, and return its result."""
+        """Start the workflow's function in a thread, run its ``flow`` calls on this loop, and return its result."""
         self._thread = threading.Thread(
             target=copy_context().run, args=(self._main, body), name="raftq-workflow", daemon=True
         )
@@ -71,7 +71,7 @@ class BodyThread:
             self._requests.put((None, None, error))
 
     def check_caller(self) -> None:
-        """Raise ``MisuseError`` unless the body is the caller."""
+        """Raise ``MisuseError`` unless the current thread is the one that runs the workflow's function."""
         if threading.current_thread() is not self._thread:
             raise MisuseError(
                 "only the body of a workflow can use its flow; a step or thread cannot"
@@ -211,9 +211,10 @@ class Flow(BaseFlow):
         return self._body.call(lambda: _future_of(pending))
 
     def first(self, *pending: Pending[Any]) -> Pending[Any]:
-        """Wait until one of these has ended, and return the one that ended first, by the order of the journal.
+        """Wait until any of ``pending`` has ended. Return the one whose end the workflow's journal records first.
 
-        The others continue, unless you :meth:`cancel` them. A ``receive`` that continues takes the next signal.
+        The others continue, unless you :meth:`cancel` them. So a ``receive`` that you do not cancel still consumes the
+        next signal.
         """
         futures = [_future_of(each) for each in pending]
         self._body.call(lambda: asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED))
@@ -229,7 +230,7 @@ class Flow(BaseFlow):
 
 
 class Begin:
-    """The methods of :class:`Flow` that wait, in a form that returns at once."""
+    """Non-blocking versions of the methods of :class:`Flow`. Each returns a handle for :meth:`Flow.wait`."""
 
     def __init__(self, await_: Callable[[Callable[[Any], Awaitable[Any]]], Any]) -> None:
         self._await = await_

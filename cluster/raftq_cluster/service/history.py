@@ -100,7 +100,7 @@ class HistoryView:
         return records, position, _gaps(coverage, request.workflow or "", readable, since, 0)
 
     async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
-        """Return counts and run times by period."""
+        """Return the job counts and run times for each period of ``request.hours`` hours."""
         now_ms = self._backend.now_ms()
         period_ms = request.hours * HOUR_MS
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
@@ -139,7 +139,8 @@ class HistoryView:
     async def _deletable(self, request: wire.DeleteRequest, *, has_filter: bool) -> list[str]:
         """Check the permissions for a deletion, and return the queue patterns that it applies to.
 
-        It needs ``read`` besides ``admin``, so that the client can preview it with a search.
+        A deletion needs ``read`` permission as well as ``admin``, so that the client can first search for the records
+        that it would delete.
         """
         if not request.path:
             for permission in (permissions.ADMIN, permissions.READ):
@@ -216,7 +217,7 @@ def _cursor_text(ended: int, position: int) -> str:
 
 
 def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
-    """Return the document for a record. The last row is the record itself, and the others are earlier attempts."""
+    """Build the API's history record for a job. ``rows`` has the job's earlier attempts, and then its main row."""
     row = rows[-1]
     details = json.decode(row.details or "{}", type=Details)
     return wire.Record(

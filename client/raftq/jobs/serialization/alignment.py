@@ -1,4 +1,7 @@
-"""Pair the parts of a value with their JSON, to adjust a library's output or find omitted fields. Pure."""
+"""Walk through a Python value and its JSON encoding side by side. No I/O.
+
+This is used to adjust the JSON after encoding, and to find the fields that were missing from it after decoding.
+"""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,7 +33,7 @@ def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
 
 
 def omitted_fields(value: Any, json: Any) -> Iterator[tuple[Any, str]]:
-    """Yield each record and field that got its default when ``value`` was read from ``json``.
+    """Yield (record, field name) for each field in ``value`` that is missing from ``json``, and so got its default.
 
     Sets are skipped, because their items cannot be paired with the JSON by position.
     """
@@ -57,7 +60,8 @@ def suspected_renames(value: Any, json: Any) -> Iterator[str]:
     Such a field got its default value, while ``json`` has a key that the field's class does not know.
     """
     for record, name, stored in _omissions(value, json):
-        if name in getattr(record, "model_fields_set", ()):  # a validator has filled the field
+        # Skip a field that a pydantic validator has filled, because it did not fall back to its default.
+        if name in getattr(record, "model_fields_set", ()):
             continue
         ignored = stored.keys() - accepted_keys(record)
         for field in (hint_of(type(record)).fields or {}).values():

@@ -1,13 +1,19 @@
-"""Notice that a stored member of a union has been read as another member. Pure.
+"""Detect that a value with a union type, such as ``Paid | Refunded``, was decoded as the wrong class. No I/O.
 
-JSON has no classes, so the library chooses a member by its keys, and may choose another one after a deploy. The writer
-therefore stores ``members``, which counts the instances of each class in each field, and ``rivals``, the classes of
-their unions. A reader refuses a value in which one class has lost an instance to another, unless that is a rename: the
-old name is in none of the reader's unions, and the new name was in none of the writer's. A class that only one
-side has may have moved, so it is compared by its name alone.
+JSON has no classes, so the decoder chooses a class by the object's keys. After a deploy, it may choose differently.
+The writer therefore stores two pieces of metadata with the value:
 
-Counts keep the meta small, and permit a validator to sort a list. They miss two classes that trade equally many
-instances within one field.
+- ``members``: how many instances of each class are in each field.
+- ``rivals``: all classes of the unions to which those classes belong.
+
+The reader counts the instances again. If a field now has fewer of one class and more of another, the reader refuses
+the value. Two kinds of code changes are tolerated:
+
+- A renamed class: its old name is in none of the reader's unions, and its new name was in none of the writer's.
+- A class that has moved to another module: a class that only one side knows is compared by its name alone.
+
+Counts are smaller than a list of each instance's class, and still match after a validator has sorted a list. But they
+cannot show that two classes have swapped equally many instances within one field.
 """
 
 from collections import Counter, defaultdict

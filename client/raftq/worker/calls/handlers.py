@@ -48,7 +48,7 @@ _DEFAULT_LIMITS: Final = NodeLimits()
 
 
 class Contents(NamedTuple):
-    """What a running handler has set for its task, as arguments of ``Task.change``."""
+    """The new value and job header that a running handler has set for its task. They are passed to ``Task.change``."""
 
     value: object = UNSET
     job_header: dict[str, Any] | None = None
@@ -58,12 +58,12 @@ UNCHANGED: Final = Contents()
 
 
 class HandlerChannel:
-    """What a running handler and its worker tell each other. Any thread of the handler may use it.
+    """The state that a running handler shares with its worker. Any thread of the handler may use it.
 
-    It shares no lock, not even that of a ``threading.Event``. A thread that is interrupted right after acquiring a lock
-    never releases it, and the event loop would then block forever. So each thread that waits blocks on a lock of its
-    own. A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait
-    forever.
+    The threads share no lock, and so no ``threading.Event`` either. If a thread were interrupted right after acquiring
+    a shared lock, it would never release the lock, and the event loop would block forever. So each waiting thread
+    blocks on a lock of its own. A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a
+    timeout and wait forever.
     """
 
     __slots__ = (
@@ -102,8 +102,10 @@ class HandlerChannel:
 
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
-        self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
-        self.node_limits = _DEFAULT_LIMITS  # set by ``TaskRun``
+        # Creates the writer of a task's output stream. ``TaskRun`` sets this before the handler starts.
+        self.new_stream: Callable[[Task], StreamWriter] | None = None
+        # The limits that the nodes enforce. ``TaskRun`` replaces these defaults by the limits that its client knows.
+        self.node_limits = _DEFAULT_LIMITS
         # Empty until ``stream_writer`` creates the writer of the task's output stream.
         self.streams: list[StreamWriter] = []
         self.steps: RunningSteps | None = None
@@ -123,7 +125,7 @@ class HandlerChannel:
                 wakeup.release()
 
     def should_stop(self) -> bool:
-        """For the handler: return whether :meth:`stop` was called."""
+        """Return whether :meth:`stop` was called. If so, record that the handler, which calls this, has seen it."""
         is_stopped = self._is_stopped
         if is_stopped:
             self.was_stop_seen = True
@@ -134,7 +136,8 @@ class HandlerChannel:
             wakeup = Lock()
             wakeup.acquire()
             self._waiting.append(wakeup)
-            if not self._is_stopped:  # ``stop`` may have run before this thread was in the list
+            # Check again, because a ``stop`` that ran before the lock was in the list would not wake this thread.
+            if not self._is_stopped:
                 wakeup.acquire(timeout=-1 if timeout_s is None else timeout_s)
             self._waiting.remove(wakeup)
 
@@ -228,7 +231,7 @@ class Context:
 
 
 def channel_of(context: Context) -> HandlerChannel:
-    """Return the worker's side of a context."""
+    """Return the channel through which the worker communicates with the handler that has this context."""
     return context._channel  # noqa: SLF001 - the accessor
 
 
@@ -278,7 +281,8 @@ class HandlerFunction:
         if self.is_async:
             work = _catch_system_exit(attempt, self.function(*passed))
             return threads.loop.create_task(work, name=name or None, context=variables)
-        if self.uses_context_call:  # the function itself chooses what can be interrupted
+        # This function makes its own interruptible call (``HandlerChannel.call``), so do not wrap it in another.
+        if self.uses_context_call:
             return threads.start(lambda: attempt.call(self.function, *passed), variables, name)
         return threads.start(
             lambda: attempt.call(run_interruptibly, self.function, *passed), variables, name
@@ -332,7 +336,7 @@ def _needed_arguments(handler: Callable[..., Any]) -> int:
         if any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters):
             # Probably a decorator that forwards *args, so use the signature of the function that it wraps.
             parameters = signature_of(handler).parameters.values()
-    except ValueError:  # some builtins have no signature
+    except ValueError:  # some builtins have no signature, so assume one parameter
         return 1
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return sum(

@@ -1,4 +1,7 @@
-"""Compare this node's applied hash with those in the heartbeats of the other nodes. See DESIGN.md. Pure."""
+"""Detect diverged replicas, by comparing this node's state hash with the hashes in other nodes' heartbeats.
+
+This module does no I/O. See ``DESIGN.md``.
+"""
 
 from collections import deque
 from typing import Final, NamedTuple
@@ -31,7 +34,7 @@ class HashCheck:
         self._previous: dict[UUID, Applied] = {}
 
     def compare(self, reports: dict[UUID, Applied]) -> None:
-        """Update ``verified`` from the reports of all running nodes."""
+        """Compare the hashes that the running nodes report with our own, and record the results in ``verified``."""
         # A report can be compared only after this node has applied the same entry. The latest report of a busy node may
         # always be too new for that, so compare its previous report too.
         for session, theirs in (*self._previous.items(), *reports.items()):

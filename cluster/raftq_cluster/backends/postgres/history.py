@@ -1,8 +1,8 @@
 """Keep the job history in the database: an implementation of ``raftq_cluster.history.database.Database``.
 
-All nodes offer the rows of every log entry. A write locks the only row of ``history_coverage``, which says what has
-been stored, so the first node inserts the rows and the others skip them. The history has its own connections, so that
-it never delays the log.
+Every node tries to store the history rows of every log entry. A write locks the only row of ``history_coverage``, which
+says what has been stored, so the first node inserts the rows and the others skip them. The history has its own
+connections, so that it never delays the log.
 """
 
 import re

@@ -28,7 +28,11 @@ _log = structlog.get_logger(__name__)
 
 
 def prepare_machine(machine: Machine, row: Row) -> None:
-    """Apply a row's log format, outage marker or moved values. Call this right before applying its operations."""
+    """Make the changes of a log row that are not operations. Call this right before applying the row's operations.
+
+    Every row sets the log format. A row that records an outage or a failover extends the leases. A row of the kind
+    ``VALUES`` replaces task values in memory by references to the database.
+    """
     # The number of the log format is also the version of the state machine's rules.
     machine.rules = row.format
     if row.kind in {OUTAGE, NEW_EPOCH}:

@@ -143,8 +143,8 @@ class DiskSpace:
             for id_ in voters
             if id_ != self._me and not statuses.is_lost(id_)
         ]
-        # Assume that a voter without a report has room. Otherwise this node would use up its reserve after a restart,
-        # before the first reports arrive.
+        # Assume that a voter that has not reported yet has free disk space. Otherwise, right after a restart, this node
+        # would conclude that the quorum needs it, and would use up its own disk reserve.
         better_off = [
             other
             for other in others

@@ -52,7 +52,8 @@ _log: Final = logging.getLogger(__name__)
 
 # While requests are pending, a round runs at least this often, to retry after lost messages.
 RETRY_S: Final = 0.1
-APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
+# One round applies entries for at most this long. It then returns, so that other callbacks can run.
+APPLY_S: Final = 0.002
 # Request timeouts are extended by this many round trips, so that a request survives a failover. A failover takes two
 # for the election timeout, and one each for the pre-vote, the vote, the new leader's first entry, forwarding the
 # request, and committing it.
@@ -87,16 +88,16 @@ class Engine:
         self._network = network
         self._loop = asyncio.get_running_loop()
         self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
-        self._will_send_soon = False  # a round is scheduled, or is running and has yet to send
-        self._needs_flush = False  # ``send`` has buffered messages for step 3
+        self._will_send_soon = False  # whether a round is about to append and send
+        self._needs_flush = False  # whether ``send`` has buffered messages since the last flush
         self._is_syncing = False
         self._is_apply_paused = False
-        self._is_disk_full = False  # only so that the error is logged once
-        self.disk_allowance_s = 0  # ``DiskWatch`` raises it while the disks are slow
+        self._is_disk_full = False  # remembered so that a full disk is logged only once
+        self.disk_allowance_s = 0  # extra seconds for timeouts while the disks are slow
 
         # New proposals fail while any of these three fields is set.
-        self._outage = ""  # see ``set_outage``
-        self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
+        self._outage = ""  # why requests fail for now; "" if there is no outage
+        self._drained: asyncio.Event | None = None  # None until ``drain`` is called
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
@@ -105,7 +106,7 @@ class Engine:
         self._config_log = log  # wraps ``disk``, and tracks the member list and the log format
         self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
         self.core = consensus.core
-        self.process = process = self._random.getrandbits(63)  # differs at each start of the node
+        self.process = process = self._random.getrandbits(63)  # a random id for this process
         consensus.reads.number_from(process)
         self._forwarding = ProposalForwarding(process, consensus, applier, self.send, monotonic)
         self.claims = self._forwarding.claims  # claims that wait for tasks
@@ -140,7 +141,7 @@ class Engine:
 
     @property
     def allowance_s(self) -> int:
-        """The seconds that are added to the timeouts of proposals, reads and transfers for slow disks and links."""
+        """Extra seconds for the timeouts of proposals, reads and transfers, to allow for slow disks and networks."""
         return self.disk_allowance_s + round(ALLOWANCE_ROUND_TRIPS * self.core.round_trip_s)
 
     @property
@@ -274,7 +275,7 @@ class Engine:
         return self._network.is_up(peer)
 
     def is_banned(self, node_id: str) -> bool:
-        """Return whether any shard has reported a ban of a node."""
+        """Return whether any shard has reported that the node ``node_id`` is banned. Always False without shards."""
         return self._network.is_banned(node_id)
 
     def send(self, peer: str, message: Message) -> bool:
@@ -374,7 +375,7 @@ class Engine:
         self._wake()
 
     def _wake(self) -> None:
-        """Schedule a round, unless one is about to append and send anyway."""
+        """Schedule a round, unless a round is already scheduled, or is running and has not sent its messages yet."""
         if not self._will_send_soon and not self._stop_reason:
             self._will_send_soon = True
             self._loop.call_soon(self._guard, self._round)
@@ -405,32 +406,36 @@ class Engine:
         If group commit is active, a leader applies (step 5) before it appends (step 2), so that its clients get their
         responses and can add their next requests to the new entry (``GroupCommit``).
         """
-        self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
-        self._count_commits()  # step 1
+        # This round will send everything that is queued before step 3, so tell ``_wake`` not to schedule another round.
+        self._will_send_soon = True
+        self._count_commits()  # step 1: find out which entries are now committed
         has_applied = False
         if self.consensus.leading_term and self._group_commit.waits_for_clients:
-            has_applied = self._apply()  # step 5, early
+            has_applied = self._apply()  # step 5 comes first here, because of group commit
         if self._stop_reason:
             return
-        self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
+        # If this node is the leader, this call also queues the proposals of its own clients for step 2.
+        self._forwarding.update_leadership()
         if has_applied:
             # This counts the queued proposals, so ``update_leadership`` must have queued them first.
             self._group_commit.note_responded()
         if self.transfer.transferee:
-            self.transfer.advance(self.allowance_s)  # this can end the transfer
+            # Advancing can end the leadership transfer, so ``transferee`` is checked again below.
+            self.transfer.advance(self.allowance_s)
         if self.consensus.leading_term and not self.transfer.transferee:
-            self._append_queued()  # step 2
-        self._forwarding.send_round()  # step 3
+            self._append_queued()  # step 2: append the queued proposals to the log
+        self._forwarding.send_round()  # step 3: send messages to the peers
         self.consensus.send_round()
         if self._needs_flush:
             self._needs_flush = False
             self._network.flush()
-        self._begin_sync()  # step 4
-        self._will_send_soon = False  # what step 5 submits or sends needs another round
+        self._begin_sync()  # step 4: start syncing the log to disk
+        # This round has finished sending, so ``_wake`` must schedule a new round for any further work.
+        self._will_send_soon = False
         should_wait_for_sync = may_delay_applying and self._is_syncing
         if not self._apply_delay.is_waiting(is_syncing=should_wait_for_sync):
             if not has_applied:
-                has_applied = self._apply()  # step 5, while the disk works
+                has_applied = self._apply()  # step 5: apply entries while the sync is running
             if (
                 self.core.last_applied < self.core.commit_index
                 and not self._stop_reason
@@ -461,7 +466,11 @@ class Engine:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Schedule the next round: for Raft's timers, retries, telling followers of a commit, or delayed applying."""
+        """Set the timer for the next round.
+
+        A round is needed when a Raft timer is due, to retry requests, to tell followers of a commit, or to apply
+        entries that were delayed.
+        """
         if self._stop_reason:
             return
         delay_s = max(pacing.STEP_S, self.core.due_in_s())
@@ -577,7 +586,8 @@ class Engine:
         try:
             step(*arguments)
         except PeerError:
-            raise  # the peer's fault: the network closes the connection
+            # A peer has caused this error, so keep running. The network layer closes that peer's connection.
+            raise
         except LostCommitsError as error:
             self._callbacks.lost_commits(str(error))
         except (StorageError, FormatTooNewError) as error:

@@ -1,4 +1,6 @@
-"""Replace references by bytes in everything that leaves the backend: outcomes, query results, exports and digests.
+"""Load the task values that are on disk, before outcomes, query results, exports and digests leave the backend.
+
+The state holds only a reference to such a value. This module replaces each reference by the value's bytes.
 
 If a value is damaged beyond repair, a claim leaves its task out, so that the other tasks are still delivered.
 Everything else fails with an error that names the task.
@@ -35,8 +37,8 @@ BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
 # If the values for one caller total at most this size, the loader first tries a synchronous read from the page cache.
 QUICK_BYTES: Final = 256 << 10
-# The limits on concurrent reads for outcomes and queries: for reads above ``LARGE_BYTES``, and for smaller ones. They
-# bound memory use, because a waiting read has loaded nothing yet.
+# How many disk reads for outcomes and queries may run at once. A read is large if it exceeds ``LARGE_BYTES``. Further
+# reads wait before they load anything, so these limits bound memory use.
 MAX_LARGE_READS: Final = 2
 MAX_SMALL_READS: Final = 32
 MAX_WAIT_S: Final = 10.0  # the longest that a read waits for a free slot
@@ -45,9 +47,10 @@ _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 
 
 class ValueLoader:
-    """Loads values through ``reader``.
+    """Loads task values from disk through ``reader``.
 
-    ``on_omitted`` is called before a sink gets outcomes from which an unreadable task was left out.
+    A claimed task whose value is unreadable is left out of the claim's outcome. ``on_omitted`` is called before such an
+    outcome is delivered.
     """
 
     def __init__(self, reader: ValueSource, on_omitted: Callable[[], None]) -> None:
@@ -134,7 +137,7 @@ class ValueLoader:
         return out.NotDone(UNKNOWN, _unreadable(missing[0][0])) if missing else outcome
 
     async def wait_for_sinks(self) -> None:
-        """Wait until the sinks of all entries that are applied by now have been called."""
+        """Wait until the outcomes of all entries applied so far have been delivered to their callbacks (sinks)."""
         if self._late_sinks:
             await asyncio.wait(list(self._late_sinks))
 
@@ -169,7 +172,7 @@ class ValueLoader:
         return references.replace_in_result(result, lambda stored: loaded.get(stored, stored))
 
     def rows(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
-        """See ``Backend.load_values``."""
+        """Return the rows with their values loaded from disk, and None for each row whose value cannot be read."""
         return self._reader.spawn(self._load_rows(list(rows)))
 
     async def _load_rows(self, rows: list[ValueRow]) -> list[ValueRow | None]:
@@ -210,7 +213,9 @@ class ValueLoader:
                 yield [loaded]
 
     async def complete(self, digest: IncrementalDigest, is_wanted: Callable[[], bool]) -> bool:
-        """Run a digest to its end, or until it is no longer wanted. This reads every value, and so finds all damage.
+        """Finish computing a digest of the state, but stop early if ``is_wanted`` returns False.
+
+        A complete digest reads every value, so it also finds every damaged value.
 
         If a value cannot be read, ``digest.result`` stays "". Return whether this node has damaged values.
         """
@@ -242,7 +247,8 @@ class ValueLoader:
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
         if missing:
-            # The failure is temporary: the task has changed, or the read got no file descriptor, connection or slot.
+            # No value is damaged, so report a temporary failure. Either the task has changed meanwhile, or the read
+            # could not get a file descriptor, a connection or its turn.
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
 
 

@@ -15,7 +15,8 @@ from raftq_cluster.core.tables.queue import Task
 
 # 1 January 9900. A blocked task's arrival time is this plus the delay that applies once it is unblocked.
 BLOCKED_FROM_MS: Final = 250_246_627_200_000
-LINK_BYTES: Final = 250  # bytes that one link counts toward the store's size limit
+# Each dependency of one task on another (a link) counts this many bytes toward the store's size limit.
+LINK_BYTES: Final = 250
 
 _by_seq = attrgetter("seq")
 _by_last_seq = attrgetter("last_seq")
@@ -49,14 +50,15 @@ class JobLinks:
     def __init__(self) -> None:
         # Maps the id of each awaited task to the tasks that wait for it, which are keyed by their own ids.
         self.dependents: dict[str, dict[str, Task]] = {}
-        # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
+        # The ids of ended tasks whose dependents are not all unblocked yet. One log entry unblocks only a limited
+        # number of dependents, so later entries continue with these ids.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
-        self.budget = 0  # how many links the current entry may still remove
+        self.budget = 0  # how many more dependency links the current log entry may remove
         # For each id in ``ended``, the unsuccessful ends of tasks with that id, oldest first. Snapshots store ``ended``
         # and ``failures``, whereas ``dependents`` is rebuilt from the tasks.
         self.failures: dict[str, list[Failure]] = {}
-        # ``need_name`` of a task -> the number of unfinished tasks that need its result.
+        # For each task whose result is needed, how many unfinished tasks need it. The keys come from ``need_name``.
         self.needed: dict[str, int] = {}
 
     def count_needs(self, task: Task, sign: int) -> None:

@@ -2,10 +2,10 @@
 
 
 class LogClock:
-    """A copy of ``State.now_ms`` that is 0 during a restore.
+    """The current log time, copied from ``State.now_ms``. While a snapshot is being restored, it is 0.
 
-    Snapshots do not store timestamps taken from this clock. They can differ between nodes, so only queries may use
-    them.
+    Snapshots do not store timestamps taken from this clock, so those timestamps can differ between nodes. Use them only
+    to answer queries.
     """
 
     __slots__ = ("now_ms",)

@@ -6,8 +6,9 @@ queues, and for the groups that have a rate. The key of a group is "QUEUE GROUP"
 mistaken for a queue because names contain no spaces.
 
 ``State`` wakes the queues that wait for a token. ``handlers/group_rates`` wakes the throttled groups, and reevaluates a
-group when its rate has changed. One log entry handles only a limited number of queues and groups, so their state does
-not follow from ``empty_at_us`` and the log time. Snapshots therefore store all four tables as they are.
+group when its rate has changed. One log entry handles only a limited number of queues and groups, so some may still be
+waiting although their token is due. A restore could not recompute which ones. Snapshots therefore store the buckets,
+``waiting``, ``throttled`` and ``rate_changed`` as they are.
 """
 
 from collections.abc import Iterator
@@ -71,7 +72,8 @@ class RateLimits:
         self.waiting = Deadlines()
 
         # The next two tables are maintained by ``handlers/group_rates``.
-        self.throttled = Deadlines()  # group without a token -> time of its next token
+        # ``throttled`` maps each group that has run out of rate tokens to the time of its next token.
+        self.throttled = Deadlines()
         # An ordered set of the groups whose rate has changed, and whose entry in ``throttled`` may be out of date.
         self.rate_changed: dict[str, None] = {}
 
@@ -128,7 +130,10 @@ class RateLimits:
             self.store_bucket(queue.name, queue.empty_at_us, queue.rate.full_ms(queue.empty_at_us))
 
     def store_bucket(self, name: str, empty_at_us: int, full_ms: int) -> None:
-        """Store the ``empty_at_us`` of an empty queue or a group until ``full_ms``, when its tokens have refilled."""
+        """Remember the token bucket of a group or an empty queue until ``full_ms``, when the bucket is full again.
+
+        ``empty_at_us`` is the bucket's state: all tokens that were generated up to that time are used.
+        """
         self._buckets.put(name, full_ms, empty_at_us)
         prefix = _prefix_of(name)
         if prefix not in self._by_prefix:
@@ -150,7 +155,7 @@ class RateLimits:
             del self._by_prefix[prefix]
 
     def empty_at_us(self, name: str) -> int:
-        """Return the stored ``empty_at_us`` of an empty queue or a group, or 0."""
+        """Return the time up to which a group or an empty queue has used its tokens; 0 if no bucket is stored."""
         return self._buckets.number_of(name)
 
     def has_buckets(self) -> bool:
@@ -158,7 +163,7 @@ class RateLimits:
         return len(self._buckets) > 0
 
     def groups(self) -> list[str]:
-        """Return the keys of the groups that have used tokens."""
+        """Return the keys of the groups for which a token bucket is stored."""
         return [key for key, _ in self._buckets.items() if is_group_key(key)]
 
     def resume_queue(self, queue: Queue) -> None:

@@ -1,4 +1,4 @@
-"""Define the state of a task, once for the state machine, all protocols and all clients."""
+"""Derive a task's state from its fields. The state machine, all protocols and all clients use this definition."""
 
 from typing import Literal, TypeAlias
 
@@ -38,7 +38,10 @@ def has_holder(task: TaskRow) -> bool:
 
 
 def state_of(row: TaskRow, now_ms: int) -> JobState:
-    """Return the state of a task, job or workflow at a log time. A cancelled one may still be held."""
+    """Return the state of a task, job or workflow at the log time ``now_ms``.
+
+    A task counts as cancelled even while a worker still holds its lease.
+    """
     if row.optional:
         fields = OptionalFields(*row.optional)
         if fields.cancelled:

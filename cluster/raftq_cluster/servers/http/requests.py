@@ -28,7 +28,9 @@ MAX_PARAMETERS: Final = 2_000
 
 
 def require_json(request: web.BaseRequest) -> None:
-    """Check that ``Content-Type`` names JSON in UTF-8. A form on another website cannot send that type.
+    """Check that ``Content-Type`` names JSON in UTF-8.
+
+    An HTML form cannot send that type, so this check also blocks forms on other websites (CSRF).
 
     Raises:
         Refusal: ``unsupported_media_type``.

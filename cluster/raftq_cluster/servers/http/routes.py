@@ -32,7 +32,8 @@ class OperatorRoute:
     endpoint: str
     # The name and the description of each query parameter.
     parameters: tuple[tuple[str, str], ...] = ()
-    needs_token: bool = False  # applies only if the node has a tokens file
+    # Whether the client must send a token. A node without a tokens file never requires one.
+    needs_token: bool = False
     body_type: str = ""  # media type of the body, if there is one
     # The type of the JSON response. If it is None, the response is raw bytes in one of ``media_types``.
     reply: type | None = None

@@ -74,7 +74,7 @@ class Wait(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A request that runs as a coroutine, such as a read. ``refused`` renders its reply if it is refused."""
+    """A request that runs as a coroutine, such as a read. If it raises a ``Refusal``, ``refused`` builds the reply."""
 
     rid: bytes
     run: Callable[[], Awaitable[tuple[int, Reply]]]

@@ -86,11 +86,11 @@ class Connection(asyncio.Protocol):
         # The client's address and the name of its token. ``ConnectionLimits`` sets both.
         self.address = ""
         self.tenant: str | None = None  # None while the client has yet to send a token
-        # The memory of the requests that have not been answered yet.
+        # Counts the bytes of this connection's unanswered requests against a shared memory quota.
         self._received = Reservation(quotas.received_unauthenticated, NO_TOKEN)
         self._unread = Reservation(quotas.unread, NO_TOKEN)  # replies that the client has not read
 
-        # Reading.
+        # State for reading and parsing requests.
         self._parser = RequestParser(service.limits.max_body_bytes)
         self._is_reading = True
         self._has_received_eof = False
@@ -98,7 +98,7 @@ class Connection(asyncio.Protocol):
         if ack_terminator == "space":
             self._session.ack_ending.byte = replies.SPACE
 
-        # Starting requests.
+        # State for the requests that are parsed but not started yet.
         self._pending: list[Request] = []
         self._pending_bytes = 0
         # The size of the large request that is in flight, or 0. Later requests wait until it is answered.
@@ -108,10 +108,10 @@ class Connection(asyncio.Protocol):
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
         self._pacer = BatchPacer(quotas.write_scheduler)
 
-        # Writing.
+        # State for writing replies.
         self._outbox: deque[Iterator[list[bytes]]] = deque()  # replies that are not written yet
         self._is_writable = True
-        # True while a batch starts. Replies are held back meanwhile, so that they can be sent with one write.
+        # True while a batch of requests is being started. Replies are held back meanwhile, to go out in one write.
         self._is_corked = False
         self._final_response = b""  # the error to write before closing, if any
 
@@ -153,7 +153,7 @@ class Connection(asyncio.Protocol):
         self._limits.unregister(self)
 
     def data_received(self, data: bytes) -> None:
-        """Start the requests that these bytes complete."""
+        """Parse the received bytes, and start the requests that are now complete."""
         if self._state is not _State.OPEN:
             return
         held_bytes_before = self._parser.held_bytes
@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
         self._stop_writing()
 
     def resume_writing(self) -> None:
-        """Resume writing replies and starting requests. Besides the transport, a timer of ``_flush`` calls this."""
+        """Resume writing replies and starting requests. Called by the transport, and by a timer set in ``_flush``."""
         self._unread.release()
         self._is_writable = True
         self._session.is_paused = False
@@ -286,7 +286,7 @@ class Connection(asyncio.Protocol):
         return refused
 
     def _transfer_counts_to_tenant(self) -> None:
-        """Move the byte counts of this connection to its current tenant."""
+        """Charge this connection's buffered requests and replies to the memory quotas of its current tenant."""
         quotas = self._quotas
         tenant = self.tenant
         self._received.transfer_to(quotas.received_by(tenant), tenant or NO_TOKEN)
@@ -437,7 +437,8 @@ class Connection(asyncio.Protocol):
             while self._outbox and self._is_writable:
                 if self._quotas.unread.has_capacity(self._unread.tenant):
                     self._write(self._next_replies())
-                else:  # this tenant has too many unread replies on its connections
+                else:
+                    # This tenant has too many unread replies on its connections, so pause and try again later.
                     self._stop_writing()
                     self._loop.call_later(UNREAD_POLL_S, self.resume_writing)
         except Exception:  # noqa: BLE001 - do not raise into the service, which other clients share

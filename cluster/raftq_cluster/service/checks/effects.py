@@ -39,12 +39,13 @@ class Effects(NamedTuple):
     """What one kind of operation can do. Each field is a function of the operation.
 
     Attributes:
-        needs: the permissions on the queues and namespaces that it names. It may omit what the grants allow.
-        may_need: a bit mask of the permissions that depend on the state, such as the queue of a task with some id.
-            Unless the token has them everywhere, its grants go into the log, and the state machine checks them
-            (``core.handlers.authorization``).
-        stores_data: whether it can add to what a prefix stores.
-        stores_keys: whether it can store records among the idempotency keys, besides its own key.
+        needs: the permissions that the operation needs on the queues and namespaces that it names. The result may
+            leave out permissions that the client already has.
+        may_need: a bit mask of the permissions that can be checked only against the state, for example because the
+            operation names a task only by its id. Unless the client has these permissions on all queues, its grants
+            go into the log, and the state machine checks them (``core.handlers.authorization``).
+        stores_data: whether the operation can increase the storage that a prefix uses.
+        stores_keys: whether the operation can add records other than its own key to the table of idempotency keys.
     """
 
     needs: Callable[[Any, Grants], Iterable[Need]]
@@ -85,9 +86,11 @@ def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
         # With options, an insert can wait for or replace an existing task, so it may need any permission.
         if insert.options:
             needed = ALL
-    if modify.changes:  # a change may move its task, or make it wait for another task
+    # A change may move its task (``DELETE`` and ``INSERT``), or make it wait for another task (``READ``).
+    if modify.changes:
         needed |= CHANGE | DELETE | INSERT | READ
-    if modify.deletes:  # deleting a workflow's child may report an outcome to the workflow
+    # Deleting a workflow's child may report an outcome to that workflow, so a delete may also need ``CHANGE``.
+    if modify.deletes:
         needed |= DELETE | CHANGE
     if modify.depends:
         needed |= READ

@@ -4,8 +4,9 @@ A path selects the queue with that name and all queues below it, by whole segmen
 but not ``/shopping``. ``/shop/`` and ``/shop/*`` are the same path. A request acts on the queues that its token
 permits.
 
-The meaning depends on no state, so it is the same for each page, retry and shard. That is why a missing first slash is
-not added: ``shop`` is another queue than ``/shop``, and a deletion in one must never reach the other.
+The meaning of a path does not depend on which queues exist, so it is the same for each page, retry and shard. A missing
+first slash is never added: ``shop`` and ``/shop`` are different queues, and a deletion in one must never reach the
+other.
 """
 
 from collections.abc import Iterable

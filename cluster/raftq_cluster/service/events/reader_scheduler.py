@@ -6,24 +6,24 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from typing import Final
 
-# Fraction of a CPU core for all readers; if they need more, they fall behind.
+# All event readers together may use this fraction of a CPU core. If they need more, they fall behind.
 MAX_CPU_FRACTION: Final = 0.1
 # Readers may exceed that fraction briefly, by using the CPU budget of this many seconds at once.
 BURST_S: Final = 1.0
 
 
 class ReaderScheduler:
-    """Gives a time slice to one reader at a time. Between two slices, other requests are served.
+    """Gives a time slice to one event reader at a time. Between two slices, other requests are served.
 
-    A reader passes up to four locks. Each lock admits one reader of a group, so that a large group does not delay
-    the other readers:
+    Before it searches, a reader acquires these locks in order:
 
-    1. of the readers of one tenant (token) that are far behind,
-    2. of all readers that are far behind,
-    3. of the readers of one tenant,
-    4. of all readers. The holder of this lock searches.
+    1. its tenant's lock for readers that are far behind,
+    2. the global lock for readers that are far behind,
+    3. its tenant's lock,
+    4. the global lock for searching.
 
-    A reader that is up to date skips the first two.
+    A reader that is up to date skips the first two. Only one reader at a time gets past each lock. So neither one
+    tenant's many readers nor many lagging readers can crowd out the others.
     """
 
     def __init__(self) -> None:

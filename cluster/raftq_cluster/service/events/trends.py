@@ -25,7 +25,7 @@ MIN_FAILED_IN_A_ROW: Final = 3
 # MIN_FAILURE_RATIO of all attempts have failed. Fewer failures are normal.
 RECENT_STEPS: Final = WINDOW_MS // STEP_MS
 MIN_FAILED: Final = 5
-# A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
+# A queue is reported as growing only after this many 15-second steps of growth, so that one bulk insert does not count.
 GROWING_STEPS: Final = 3
 _PARTS: Final = 5
 
@@ -34,8 +34,8 @@ class FailingQueue(NamedTuple):
     """A queue in which all recent attempts, or a large share of them, have failed."""
 
     name: str
-    since: int  # the start of the second in which the first attempt failed
-    done: int  # tasks that were done since then
+    since: int  # when the failures began, rounded down to a whole second
+    done: int  # how many tasks have succeeded since the failures began
     # How many tasks were dead-lettered since the failures began. ``_failing_always`` does not count them, and sets 0.
     dead_lettered: int
 

@@ -62,9 +62,11 @@ class EventFilter(NamedTuple):
     kinds: int  # a bit mask, see ``mask_of``
     prefixes: tuple[str, ...] = ()
     ids: frozenset[str] = frozenset()
-    # An encoded queue name or id that all wanted events contain. Entries without it are skipped without decoding.
+    # An encoded queue name or task id that every wanted event contains. If the events of a log entry do not contain
+    # these bytes, the search skips them without decoding.
     text: bytes = b""
-    queue: str = ""  # the exact name of the queue in which the task was; "" for any
+    # Only events that happened in the queue with exactly this name match. "" matches every queue.
+    queue: str = ""
 
     def has_kind(self, kind: int) -> bool:
         return bool(self.kinds & (1 << kind))
@@ -254,7 +256,10 @@ class EventView:
         return changed_at is not None and changed_at > now_ms - NEW_PROGRESS_MS
 
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
-        """Search the window for one time slice, and add the ``counts`` events if they are wanted."""
+        """Do one short step of a search through the recent events, starting after the cursor ``begin``.
+
+        The result includes the per-second ``counts`` events if the filter asks for them.
+        """
         if begin < (since := self._since):
             known_from = cursor_text(since)
             why = f"events up to {known_from} are not kept any more: read the current tasks, and continue from there"
@@ -265,7 +270,7 @@ class EventView:
         )
 
     def _scan_window(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
-        """Collect events until there are ``limit``, or ``SCAN_BYTES`` are decoded, or the entries run out."""
+        """Collect matching events. Stop at ``limit`` events, after decoding ``SCAN_BYTES``, or at the newest event."""
         window = self._feed.window
         entries, scanned_to = window.after(begin, event_filter.kinds, event_filter.text)
         found: _EventsWithCursors = []

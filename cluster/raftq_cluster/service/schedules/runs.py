@@ -1,7 +1,7 @@
 """Decide what happens to a schedule and its open runs when the schedule is due or is triggered. Pure.
 
-A run is *open* until it has ended or failed. If the schedule allows overlap, only its last run is considered, and
-otherwise all open runs:
+A run is *open* until it has ended or failed. The table shows what happens to each open run. If the schedule allows its
+runs to overlap, the table applies only to the latest run.
 
     if a run                                    then                       a new run is enqueued
     is running, or is a workflow in progress    nothing happens to it      only with overlap
@@ -40,7 +40,7 @@ _CORRECTED: Final = "its schedule has changed"
 
 
 def is_function(queue: str) -> bool:
-    """Return whether a queue can have schedules."""
+    """Return whether ``queue`` can be the queue of a job function. Only such queues can have schedules."""
     _app, slash, name = queue.rpartition("/")
     return bool(slash and name) and role_of(queue) == "work" and not is_for_schedules(queue)
 

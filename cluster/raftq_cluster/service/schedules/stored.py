@@ -96,10 +96,10 @@ class StoredSchedule(
         return passed.with_due(passed.next_ms(now_ms))
 
     def last_due_ms(self, now_ms: int) -> int:
-        """Return a recent scheduled time between ``due`` and now, not necessarily the latest.
+        """Return a recent time at which a run was scheduled, between ``due`` and now. It may not be the latest.
 
-        The search goes back from now in doubling steps, so that it need not visit every run that a long outage has
-        missed.
+        After a long outage, visiting every missed run would be slow. So the search looks back from now by 1 s, 2 s, 4 s
+        and so on, until it finds a run.
         """
         due_ms = self.due or now_ms
         back_ms = 1_000
@@ -137,7 +137,10 @@ class StoredSchedule(
         return new.with_due(due)
 
     def due_after(self, stored: "StoredSchedule", now_ms: int) -> int | None:
-        """Return the next run when this schedule replaces ``stored``. A due run stays due, and no run is repeated."""
+        """Return the time of the next run, for the case that this schedule replaces the schedule ``stored``.
+
+        A run that is already due stays due, and no past run is repeated.
+        """
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):

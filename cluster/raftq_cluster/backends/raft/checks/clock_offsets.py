@@ -19,14 +19,16 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 
-# A clock reading expires after this long. Readings arrive once a second, so a few may be lost.
+# A reading of a peer's clock expires after this long. Readings arrive once a second, so this tolerates a few lost ones.
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
 MAX_ROUND_TRIP_US: Final = 10_000_000
 # How many round-trip samples are kept for each peer. Only the shortest is used, because the others may include queueing
 # delay.
 ROUND_TRIP_SAMPLES: Final = 5
-MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
+# This node echoes each peer's last timestamp, so that the peer can measure the round trip. It keeps the timestamps of
+# at most this many peers.
+MAX_TIMESTAMPS: Final = 64
 _US_PER_S: Final = 1_000_000
 
 OK: Final = "ok"
@@ -139,7 +141,7 @@ class ClockOffsets:
                 received_us=now.monotonic_us,
                 wall_ahead_us=fields["wall_us"] - read_at_us,
                 log_ahead_us=fields["log_us"] - read_at_us,
-                uncertainty_us=half_us + 1,  # rounded up
+                uncertainty_us=half_us + 1,  # add 1, because ``half_us`` was rounded down
                 # The peer's ``ClockMonitor`` adds this field to the report.
                 is_established=fields.get("established") is True,
                 round_trips_us=(trip_us, *earlier_us)[:ROUND_TRIP_SAMPLES],
@@ -147,7 +149,7 @@ class ClockOffsets:
         return is_first
 
     def _round_trip_us(self, echoes: object, now: LocalClock) -> int | None:
-        """Return the round-trip time of our timestamp and the peer's echo; None if there is no usable echo."""
+        """Return the round-trip time to a peer that has echoed our timestamp; None if there is no usable echo."""
         pair = echoes.get(self._me) if isinstance(echoes, dict) else None
         if not isinstance(pair, tuple) or len(pair) != 2 or self._first_sent_us is None:
             return None

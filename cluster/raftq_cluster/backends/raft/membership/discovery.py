@@ -32,7 +32,7 @@ from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
 from raftq_cluster.codec.errors import CodecError
 
-# Seconds without a leader before the first search, and between searches.
+# A node that has had no leader for this many seconds searches for its cluster. The search repeats at this interval.
 LEADERLESS_S: Final = 3
 ASK_S: Final = 2.0  # timeout of one request
 
@@ -136,7 +136,10 @@ class PeerDiscovery:
             self._on_peers_changed()
 
     async def _identify(self, address: str) -> tuple[FormedNode, Configuration] | None:
-        """Return a node's response and its member list; None without a valid response from this cluster."""
+        """Ask the node at ``address`` to identify itself, and return its response and its member list.
+
+        Return None if there is no valid response, or if the node belongs to another cluster.
+        """
         with suppress(PeerRequestError, PeerError, CodecError):
             response = decode_response(await self._ask(address, encode(IdentifyRequest()), ASK_S))
             if (
@@ -154,7 +157,10 @@ class PeerDiscovery:
         self._hints |= {member.id: member.peer for member in listed.members if member.peer}
 
     def _merge_uncommitted(self, uncommitted_lists: list[Configuration]) -> None:
-        """Set ``uncommitted_members`` from the lists of one search, if any. For each member, the newest list wins."""
+        """Merge the uncommitted member lists that one search has found into ``uncommitted_members``.
+
+        If a member is in several lists, its entry in the newest list is used. Without any list, nothing changes.
+        """
         uncommitted_lists = sorted(uncommitted_lists, key=attrgetter("log_index"))
         if not uncommitted_lists:
             return

@@ -32,9 +32,10 @@ from raftq_cluster.process_memory import freeze_large_state, gc_paused
 
 _log: Final = logging.getLogger(__name__)
 
-# A snapshot is due after this many entries, however small, because each takes about 200 extra bytes of memory.
+# A snapshot is due after this many log entries, even if they are small, because each entry takes about 200 bytes of
+# memory in addition to its data.
 MAX_ENTRIES_BETWEEN: Final = 200_000
-# The most entries that are kept for a lagging follower, which also bounds memory use.
+# At most this many old log entries are kept for a lagging follower, to limit the memory that they use.
 MAX_ENTRIES_LAGGING: Final = 500_000
 # A snapshot is also due when a restart would take long to replay the log. That is the case if applying the entries
 # since the last snapshot took at least ``REPLAY_S``, and at least ``REPLAY_RATIO`` times as long as writing that
@@ -68,8 +69,8 @@ SLICE_BYTES: Final = 1 << 20
 SYNC_BYTES: Final = 8 << 20
 # The delay before the next attempt, after a snapshot has failed because the disk was full.
 RETRY_S: Final = 30.0
-# For estimating the size of a snapshot: the bytes of a task without its value and error, and the size of an idempotency
-# key in a snapshot relative to its size in memory.
+# Two constants for estimating the size of a snapshot. A task takes ``TASK_BYTES``, plus its value and error text. An
+# idempotency key takes the fraction ``KEY_SHARE`` of its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
 # Each task reserves this much disk space, so that it can be finished on a full disk. Finishing a task uses space before
@@ -97,7 +98,7 @@ class CompactionLimits(NamedTuple):
 
     min_bytes_between: int = 32 << 20  # the minimum log size that triggers a snapshot
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
-    bytes_kept: int = 8 << 20  # limit on the size of those entries
+    bytes_kept: int = 8 << 20  # the limit on the total size of the ``entries_kept`` entries
     # Replaces ``bytes_kept`` while a lagging follower still needs the entries.
     bytes_lagging: int = 64 << 20
     # Unless the disk is nearly full, a lagging follower may also hold back this multiple of the state's size in log
@@ -144,18 +145,18 @@ class Compactor:
         self._last_index = applier.index
         self._last_operations = applier.operations
         self._last_cpu_s = applier.cpu_s
-        self._last_write_s = last_bytes / WRITE_BYTES_PER_S  # the CPU time for writing it
-        self._last_bytes = last_bytes  # the size of its file
-        self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
+        self._last_write_s = last_bytes / WRITE_BYTES_PER_S  # CPU time to write the snapshot
+        self._last_bytes = last_bytes  # the size of the snapshot's file
+        self._last_value_bytes = self._value_bytes()  # size of the task values in the snapshot
         self._last_estimate_bytes = sys.maxsize  # its size with values on disk; unknown at first
         # The size of the entries that the last snapshot covers and that are still in the log.
         log = store.wal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
         self._estimate_factor = 1.0  # real / estimated size of an earlier snapshot
 
-        # When the next snapshot may begin.
+        # The following fields decide when the next snapshot begins.
         self.next_index = self._last_index + CONSIDER_EVERY
-        """Call :meth:`consider` once this entry is applied. A call for every entry would cost 5 % of the CPU time."""
+        """The log index after which to call :meth:`consider` again. Calling it after each entry costs 5 % of CPU."""
         self.is_replaying = False
         """True while the log is replayed at startup. Suppresses snapshots for a long log, to start sooner."""
         self._not_before_s = 0.0  # earliest retry after a snapshot found the disk full
@@ -218,7 +219,7 @@ class Compactor:
             self._start_deleting()
 
     def serve_full_follower(self, next_index: int) -> None:
-        """Make a follower whose disk is full catch up from a snapshot of the smaller current state, not from the log.
+        """Make a follower whose disk is full catch up from a snapshot, rather than from the log.
 
         Replaying the log from its ``next_index`` would rebuild the backlog that its disk cannot hold.
         """
@@ -308,8 +309,8 @@ class Compactor:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
         is_wanted = is_wanted or self._is_replay_worth_saving()
-        # Only a snapshot can free value files, and compacting them adds no log entry. So this reason for a snapshot
-        # does not require ``is_new``.
+        # Deleting unused value files requires a snapshot, even if the log has no new entries since the last snapshot.
+        # So ``_can_free_value_files`` makes a snapshot due regardless of ``is_new``.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
         is_due = is_due or (self._awaited is not None and not self._awaited.done())
         return is_due and not self._is_suspended and _now_s() >= self._not_before_s
@@ -427,7 +428,7 @@ class Compactor:
         return self._last_bytes + self._store.inventory.total_bytes - self.task_capacity_bytes(0)
 
     def _transfer_bytes(self) -> int:
-        """Estimate the size of a snapshot of the current state, with the values on disk."""
+        """Estimate the bytes needed to send the current state to a follower: a snapshot plus the values on disk."""
         return self._raw_estimate_bytes() + self._applier.machine.stored_bytes
 
     def _raw_estimate_bytes(self) -> int:
@@ -474,7 +475,8 @@ class Compactor:
         usage = self._store.inventory.begin_snapshot(index)
         self._is_requested = False
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
-        with gc_paused():  # the garbage collector must not scan the long lists that this makes
+        # Starting a snapshot creates long lists. Pause the garbage collector, so that it does not scan them.
+        with gc_paused():
             records = applier.machine.snapshot(self._records_per_slice())
             freeze_large_state(len(applier.machine.tasks))
         try:
@@ -561,8 +563,8 @@ class Compactor:
         stored_bytes = self._applier.machine.stored_bytes
         state_bytes = 0 if self._is_disk_low else self._last_bytes + stored_bytes
         bytes_lagging = max(self._bytes_lagging(), limits.lagging_ratio * state_bytes)
-        # ``bisect_right`` gives the number of newest entries that fit into a byte limit. Keep the usual number of
-        # entries or those for the follower, whichever is more, each within its own byte limit.
+        # Keep ``entries_kept`` entries, or the ``lagging`` entries that a follower needs, whichever is more. Each count
+        # also has a byte limit. ``bisect_right`` gives the number of newest entries that fit into that limit.
         kept = max(
             min(limits.entries_kept, bisect_right(totals, limits.bytes_kept)),
             min(lagging, bisect_right(totals, bytes_lagging)),

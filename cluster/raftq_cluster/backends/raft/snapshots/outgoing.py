@@ -25,7 +25,8 @@ _log: Final = logging.getLogger(__name__)
 # The buffer keeps this many bytes before and after the range that was last requested. This must exceed the sender's
 # limit on unacknowledged bytes. Otherwise a resend would reread the file from its start.
 MARGIN_BYTES: Final = 2 << 20
-RETRY_S: Final = 2.0  # the delay after a value could not be read
+# If a value cannot be read from disk, the transfer waits this long before it tries again.
+RETRY_S: Final = 2.0
 
 
 class Sources(NamedTuple):
@@ -106,7 +107,7 @@ class OutgoingSnapshot:
                 self._file.close()
 
     async def _step(self) -> bool:
-        """Read the next part of the stream, towards ``_wanted_end``. Return False if a value cannot be read."""
+        """Do one step of filling the buffer with the bytes to send. Return False if a task's value cannot be read."""
         pieces = self._pieces
         # The follower has asked for earlier bytes again, so reread the file from its start.
         if self._position > self._end:

@@ -149,7 +149,7 @@ def _parse_block(block: bytes, identity: bytes) -> _State | None:
 
 
 def _read_slot(file: File, slot: int, identity: bytes) -> _State:
-    """Return the newest intact copy in a slot."""
+    """Read the redundant copies of the state in one slot of the file, and return the newest intact copy."""
     states = []
     for copy in range(_COPIES):
         offset = slot * _SLOT_BYTES + copy * _BLOCK_BYTES

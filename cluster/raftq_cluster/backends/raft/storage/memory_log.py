@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 MAX_RUN_BYTES: Final = 1 << 20
 
 Entry: TypeAlias = tuple[int, bytes]
-"""``(term, data)``"""
+"""A log entry: its Raft term and its data."""
 
 
 class Paged:
@@ -33,7 +33,7 @@ class Paged:
 
 
 def _ignore_miss(_index: int) -> None:
-    """Read nothing: the default of ``MemoryLog.on_miss``."""
+    """Do nothing. This is the default for the callback ``MemoryLog.on_miss``."""
 
 
 class MemoryLog:
@@ -158,7 +158,7 @@ class MemoryLog:
             self._entries[position] = (self._entries[position][0], paged)
 
     def page_in(self, paged: Paged, data: bytes) -> bool:
-        """Put the data of an entry back. Return False, with no effect, if the entry is gone or has been replaced."""
+        """Put a paged-out entry's data back into memory. Return False if the entry was removed or replaced since."""
         position = paged.index - self.first_index
         if not 0 <= position < len(self._entries) or self._entries[position][1] is not paged:
             return False
@@ -174,18 +174,18 @@ class MemoryLog:
         return self.last_index
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entries from ``index`` on. The caller must check that ``index`` is above the base."""
+        """Remove the entries from ``index`` on. The caller must check that ``index > base_index``."""
         self._remove(slice(index - self.first_index, None))
         self.last_index = self.base_index + len(self._entries)
 
     def compact_before(self, index: int) -> None:
-        """Remove the entries before ``index``. The entry at ``index - 1`` becomes the base."""
+        """Remove the entries before ``index``, but remember the index and term of the last removed entry."""
         base_term = self.term_at(index - 1)
         self._remove(slice(0, index - self.first_index))
         self.base_index, self.base_term = index - 1, base_term
 
     def reset(self, index: int, term: int) -> None:
-        """Remove everything; ``(index, term)`` becomes the base."""
+        """Remove all entries. The next entry that is appended will follow the entry ``(index, term)``."""
         self._remove(slice(0, None))
         self.base_index, self.base_term = index, term
         self.last_index = index

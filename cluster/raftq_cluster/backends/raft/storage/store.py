@@ -78,7 +78,7 @@ class Store:
         """Which value files are in use. It is empty until the newest snapshot has been loaded."""
         self._syncs_hard_state = False  # whether the current sync includes the hard state
         self.durable_number = 0
-        """All writes up to this number are on disk."""
+        """Writes to the log and the vote are numbered in order. All writes up to this number are on disk."""
 
     @classmethod
     def open(
@@ -203,7 +203,7 @@ class Store:
 
 
 class DurableLog:
-    """The store as the engine sees it: one log, one vote, one sync at a time.
+    """Adapts a ``Store`` for the Raft engine: exposes its log and its vote, and runs one sync at a time.
 
     Implements ``engine_api.Disk``. ``runner`` runs the syncs, and ``monotonic`` is a clock in seconds.
     """

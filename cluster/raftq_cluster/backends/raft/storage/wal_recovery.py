@@ -66,11 +66,14 @@ class RecoveredLog(NamedTuple):
 
     contents: SegmentedLog
     end: Position | None  # end of the last record; None if there is no log
-    content_end: Position  # end of the last record that is not a MARK
+    # The end of the last record, ignoring MARK records, which are only bookkeeping about syncs.
+    content_end: Position
     synced: Position  # how far the log is known to be on disk
-    unconfirmed: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
+    # The bytes after ``synced``, one range per segment. They may not be on disk, so the caller rewrites and syncs them.
+    unconfirmed: list[ByteRange]
     floor: int
-    commit_index: int  # may lag behind the last commit index, because it is stored lazily
+    # The commit index found on disk. It is stored lazily, so the real commit index may be higher.
+    commit_index: int
     garbage: list[int]  # numbers of segments that are not part of the log
 
 
@@ -163,7 +166,7 @@ def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> Segment
 
 
 def _marks_of(scan: SegmentScan) -> Iterator[Record]:
-    """Return the MARKs of a segment, except the stray ones after its last intact record."""
+    """Return a segment's MARK (sync position) records, except those that lie beyond damage in the segment."""
     return (record for record in scan.records if record.kind == MARK and _has_body(record))
 
 
@@ -269,7 +272,7 @@ def _replay(scan: SegmentScan, contents: SegmentedLog) -> None:
 
 
 def _replay_end(contents: SegmentedLog, record: Record) -> bool:
-    """Truncate the log after the entry that an END record names."""
+    """Truncate the log after the entry that an END record names. Return False if the log does not match the record."""
     log = contents.log
     if record.index > log.last_index:
         return False
