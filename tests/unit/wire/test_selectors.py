@@ -9,6 +9,7 @@ import pytest
 from msgspec import UNSET, inspect, structs
 
 from raftq.wire.formats import MalformedError, decode, encode
+from raftq.wire.jobs import key_prefix_error
 from raftq.wire.verbs import SPECS
 from raftq_cluster.servers.http.openapi import openapi_document
 
@@ -75,3 +76,8 @@ def test_selector_has_no_default(verb: str, field: inspect.Field) -> None:
         parameters = document["paths"][spec.path][spec.method.lower()]["parameters"]
         schemas = {it["name"]: it["schema"] for it in parameters}
     assert "default" not in schemas[field.name]
+
+
+def test_key_prefix_error_counts_bytes_up_to_the_stored_part_of_a_long_key():
+    assert key_prefix_error("é" * 92) == ""
+    assert "at most 184 bytes" in key_prefix_error("é" * 92 + "x")

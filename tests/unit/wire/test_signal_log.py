@@ -115,3 +115,11 @@ def test_digest_is_the_same_only_for_equal_numbers():
     texts = (b"[1, 2.5]", b"[1.0, 25e-1]", b"[1, 2]", b"[true, 2.5]", b"[1e999, 2.5]")
     first, *others = [Signal("paid", Raw(text)).digest() for text in texts]
     assert [it == first for it in others] == [True, False, False, False]
+
+
+def test_signal_log_shows_why_a_signal_is_postponed_until_it_is_read():
+    log = signals.SignalLog([JournalEntry(1, [paid()], postponed={"1 paid": "no int"})])
+    (signal,) = log.signals
+    assert (signal.state, signal.reason) == ("unread", "no int")
+    log.add_entry(JournalEntry(2, read={"1 paid": True}))
+    assert (signal.state, signal.reason) == ("consumed", "")
