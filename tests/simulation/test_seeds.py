@@ -75,9 +75,10 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 @pytest.mark.slow
 def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
-    """A follower with a full disk needs a new snapshot, because the leader's last snapshot still has the backlog.
+    """After a backlog of tasks is drained, the leader must take a new snapshot for a follower whose disk is full.
 
-    With this seed, the follower's state is even smaller than the leader's state after the backlog is drained.
+    The previous snapshot still contains the backlog, so it does not fit on that disk. With this seed, the follower
+    stores even less data than the drained leader. The leader must not conclude that a new snapshot would be useless.
     """
     assert simulate(Options(93_000, 3, 60.0, faults=(), clients=())).violations == []
 

@@ -62,7 +62,7 @@ class AdmissionControl:
     ) -> "RequestBody":
         """Return a buffer for a request's body, with the size limit that applies to the client.
 
-        ``service`` comes from :meth:`admit`, or is :attr:`anonymous` for a request without a token.
+        ``service`` comes from :meth:`admit`, or is :attr:`anonymous` for a public route, such as a health check.
 
         Only a caller that decodes a large body in a thread (``protocol.large_values``) may pass ``may_be_large``.
         """

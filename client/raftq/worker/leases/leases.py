@@ -134,7 +134,7 @@ class Lease:
         self.expires_at = now + self.granted_s
 
         # The next three flags show which request is using the task's version. While one is set, the event loop starts
-        # no renewal or write.
+        # no regular renewal or write. A large upload still renews the leases that it needs.
         self.is_pinned = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease

@@ -111,8 +111,8 @@ class Scheduler:
         if not (status.ready and status.leader == status.node) or self._service.is_full():
             return ()
         if not queues:
-            # A delayed task becomes ready only when a log entry advances the state machine's clock. An idle node writes
-            # no entries, so write an empty one (a tick) to make the due schedules ready.
+            # A delayed task becomes ready only when a log entry advances the state machine's clock. An idle node
+            # without waiting claims writes no entries, so write an empty one (a tick) to make the due schedules ready.
             await self._service.run([op.Tick()])
         return queues or (await backend.read(DueSchedules(), stale=True)).value or ()
 
