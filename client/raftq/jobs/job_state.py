@@ -4,7 +4,8 @@ A job is a task, and the task's queue shows most of its state. For the function 
 
 - ``/shop/mail`` has the jobs that wait or run.
 - ``/shop/mail/err``, the dead-letter queue, has those that have failed.
-- ``/shop/mail/done/gc=0``, the done queue, keeps those that have finished or were cancelled.
+- ``/shop/mail/done/gc=0``, the done queue, keeps those that have finished or were cancelled. The suffix ``gc=0`` marks
+  a queue for garbage collection.
 
 The task's value holds only the arguments by name, such as ``{"to": "ada"}``. Beside it, ``job_header`` has raftq's own
 fields, such as ``{"progress": 3}``, and a finished job has its ``result`` (:mod:`raftq.jobs.results`).

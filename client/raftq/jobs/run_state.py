@@ -152,8 +152,8 @@ class RunState:
             if self._keeps_key() and not job.is_replacement:
                 self._drop_duplicate(job, insert)
                 return
-            # The follow-up need not replace this job, whose key is freed in the same commit. So do not use the rule
-            # "replace", which could delete a job that another caller has enqueued with this key meanwhile.
+            # The follow-up reuses this job's key, which the final commit frees anyway. So let it replace only a failed
+            # job. The rule "replace" could delete a job that another caller has enqueued with this key meanwhile.
             insert.if_key_exists = "replace_failed"
         if ref_of(job).waits_for_key():
             raise MisuseError(

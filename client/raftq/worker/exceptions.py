@@ -55,8 +55,8 @@ class CannotContinue(Reject):
 class NoCompatibleCode(CannotContinue):
     """Dead-letters a job that no worker's code can run.
 
-    Unlike other failures, this also dead-letters a workflow's child instead of failing it. Otherwise a deploy could
-    make the parent workflow fail and undo its steps.
+    If the job is a workflow's child, it is dead-lettered too, whereas other errors are passed on to the parent
+    workflow. This keeps an incompatible deploy from making the parent fail and undo its steps.
     """
 
     def __init__(self, err: str) -> None:

@@ -93,10 +93,10 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
 
 
 def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
-    """Return whether a ``Redo`` event (a requeue or a fork) ends the range of entries that replay does not check.
+    """Return whether replay resumes its compatibility checks after this ``Redo`` event (a requeue or a fork).
 
-    The range continues after a requeue that a fork has copied from the original journal. The entries after such a
-    requeue are copies too, and lack the metadata that replay would check.
+    It normally does. The exception is a requeue in the part of the journal that a fork has copied from the original
+    workflow. The following entries are then copies too, and lack the metadata that the checks need.
     """
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
@@ -104,10 +104,10 @@ def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
 def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[int]:
     """Decide which ``flow.patched`` names apply in the entries that a requeue or a fork has overridden.
 
-    These entries get the patches of the code that continued the workflow afterwards.
+    Update these entries in place to the patches of the code that continued the workflow afterwards. But never add a
+    patch to an entry if a recorded step, timer or child may depend on that entry's patches.
 
-    Return the indexes of the entries that are still undecided, because no code has continued after them yet. If a
-    recorded step, timer or child may depend on an entry's patches, that entry can lose patches, but not gain any.
+    Return the indexes of the entries that are still undecided, because no code has continued after them yet.
     """
     undecided = set[int]()
     is_unused = False

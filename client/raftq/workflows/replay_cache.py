@@ -31,7 +31,8 @@ SYNC_BODY_BYTES: Final = 512 * 1024
 _DECODED_FACTOR: Final = 16
 # The assumed memory use of the Python objects that a cached workflow keeps for each journal event.
 _EVENT_BYTES: Final = 1024
-# ``InMemoryApp`` caches no workflow with fewer events than this, so that tests replay it and find nondeterminism.
+# ``InMemoryApp`` caches a workflow only once it has this many events. Shorter workflows are replayed on every claim,
+# which lets tests detect nondeterministic code.
 REPLAYED_IN_TESTS: Final = 100
 
 # The cache key: the task's queue, which determines the workflow function, and the task's id.
@@ -73,9 +74,10 @@ class ReplayCache:
         self._size_bytes = 0
 
     def put(self, key: _Key, cached: Cached, now_ms: int) -> bool:
-        """Cache a workflow's machine for up to ``KEEP_S``, and close it on eviction.
+        """Try to cache a workflow's state (its machine) for up to ``KEEP_S``, and return whether it was cached.
 
-        Return False, without caching it, if it is too large or the workflow will not wake in that time.
+        A machine is cached if it fits into the cache and its workflow may wake within that time. The cache closes the
+        machine on eviction.
         """
         machine = cached.machine
         is_idle = machine.is_deadlocked() or machine.sleeps_beyond(now_ms + KEEP_S * 1_000)

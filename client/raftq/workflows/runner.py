@@ -168,8 +168,8 @@ class Runner:
     async def run(self) -> Completion:
         """Run the workflow until it ends or has to wait. Return the commit that ends this claim of its task."""
         self._refuse_incomplete_fork()
-        # Set the task that the body's log records refer to. Failures of steps do not count as its attempts. The task's
-        # value is left out, because a cached body would keep that value in memory.
+        # Set the task that the body's log records refer to. Show attempt 0 if only a step has failed. Omit the task's
+        # value, which would otherwise stay in memory for as long as the workflow is cached.
         attempt = 0 if self._task.reason_code == "step_failed" else self._task.attempt
         running_task.set(
             msgspec.structs.replace(self._task, attempt=attempt, value_json=msgspec.UNSET)
@@ -181,7 +181,7 @@ class Runner:
                 # A fork has replaced this workflow, but someone has moved it back into its queue. So end it again.
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
             new = entries[1:] if self._machine.has_started() else entries
-            # Store no log lines during the replay, because the validators of the arguments would repeat theirs.
+            # Replay validates the arguments again. Discard its log lines, so that validators' lines are stored once.
             with attempt_log.get().redirected(None):
                 self._machine = replayed(self._machine, new, self._run_body)
             if self._machine.has_started():
@@ -204,9 +204,10 @@ class Runner:
             await self._abort_work()
 
     async def _use_cache(self) -> tuple[list[wire.JournalEntry], list[LogRecord]] | None:
-        """Reuse the workflow's cached state (its machine), or return None if there is no valid one.
+        """Continue from the workflow's cached state (its machine), and read what has happened since it was cached.
 
         Return the journal entries, beginning with the last entry that the machine has seen, and the inbox messages.
+        Return None if the cached state is missing or invalid.
         """
         if (cached := self._program.cache.take((self._task.queue, self._task.id))) is None:
             return None
@@ -417,8 +418,8 @@ class Runner:
         if machine.output and len(machine.output.for_entry()) < len(machine.output):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
-            # Store the entry before the commit that restarts, because the next journal is named after the position at
-            # which this journal ends.
+            # A restart begins a new journal, which is named after the end position of this journal. So this entry must
+            # be stored first, separately from the final commit.
             return False
         return all(
             (command.kind in CHILD_KINDS and not command.resumes)
@@ -554,9 +555,11 @@ class Runner:
     def _events_of(self, messages: Sequence[LogRecord]) -> list[TimedEvent]:
         """Convert inbox messages to events.
 
-        If no command waits for a child's outcome, as after a restart, the event gets the command number 0, and is
-        ignored later. The caller sorts events by time, so times are raised where needed to keep the inbox's order. They
-        can be out of order if the workflow has moved to a shard whose clock is behind.
+        A message may report the outcome of a child that is no longer awaited, as after a restart. Its event gets the
+        command number 0, and is ignored later.
+
+        Each event's time is at least that of the previous event, so that sorting by time keeps the inbox's order. The
+        messages' own times can go backwards if the workflow has moved to a shard whose clock is behind.
         """
         commands = (
             {command.row.child: command for command in self._machine.open.values()}
@@ -610,7 +613,7 @@ class Runner:
     async def _append(self, now_ms: int, fed: list[wire.Event], message_count: int) -> bool:
         """Append a journal entry with the events in ``fed``, and with the new steps, timers and children.
 
-        Return False if there was nothing to store.
+        Return whether there was anything to store.
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
@@ -650,7 +653,7 @@ class Runner:
                     # The request has one child and no events, so that child has caused the refusal.
                     next(iter(inserts)).refusal = store_error(error)
                 elif not await self._note_conflicts(inserts, error, conflicts):
-                    # Retry with fewer children, so that a refused child does not keep step results from being stored.
+                    # One refused child fails the whole request, including its step results. Retry with fewer children.
                     max_children = (len(inserts) + 2) // 4
                     if not (max_children or is_permanent):
                         self._refusal = f"a child cannot be enqueued: {error}"
@@ -661,8 +664,8 @@ class Runner:
     def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
         commands = self._machine.recordable()
         postponed = set(self._postponed_steps())
-        # If some validated values do not fit into this entry, record only timers. The arguments of steps and children
-        # may depend on those values, so the values must be stored first.
+        # Steps and children may depend on values that validators have returned, so the journal must store those values
+        # first. If the values overflow this entry, record only timers.
         if not self._machine.decoded.fit(fed):
             return [command for command in commands if command.kind == "timer"]
         return [command for command in commands if command not in postponed]
@@ -818,7 +821,8 @@ class Runner:
 
         This is idempotent, so it also resumes the work of an earlier claim.
         """
-        # Start nothing until the journal has all validated values, because a retried step's arguments may use them.
+        # A validator may return a different value on replay, and a step's arguments may depend on that value. So start
+        # work only after the journal has stored all results of validators.
         if self._machine.decoded.unstored:
             return
         now_ms = self._now_ms()

@@ -16,8 +16,8 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 
-# ``may_select`` searches only values that are in memory and at most this long. It lets other tasks pass, and the caller
-# of the listing then searches their values in a thread.
+# ``may_select`` searches a task's value for text only if the value is in memory and at most this long. Other values
+# count as possible matches, which the caller must search later, in a thread.
 MAX_SEARCHED_BYTES: Final = 64 << 10
 # The cost of examining one task. The unit is the cost of searching one byte, about a nanosecond.
 TASK_COST: Final = 1_000
@@ -52,7 +52,7 @@ class TaskFilter(NamedTuple):
     text: str = ""
 
     def may_select(self, task: Task) -> bool:
-        """Return False if a task does not match this filter.
+        """Return whether a task may match this filter.
 
         Values that are large or on disk are not searched for ``text`` here. So if ``text`` is set, the caller must
         confirm a result of True with :meth:`has_text`.

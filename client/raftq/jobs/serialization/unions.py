@@ -57,8 +57,8 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
         return
     read = Counter(found)
     for record, field in omitted_fields(value, json):
-        # A field that is missing from the JSON got its default, which the writer has not counted. So subtract the
-        # classes in that default. If a validator has set the field instead, its classes still count.
+        # The writer has counted only the class instances in the JSON. So subtract the instances that decoding has added
+        # as the default of a missing field. Instances that a validator has set still count.
         if field not in getattr(record, "model_fields_set", ()):
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]

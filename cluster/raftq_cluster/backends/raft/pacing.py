@@ -3,10 +3,10 @@
 The engine works in rounds: each appends waiting proposals to the log, sends messages, begins a disk sync, and applies
 committed entries. This module has one class for each thing that can wait:
 
-    RoundTimer    the next round, if no message or proposal starts one earlier
-    GroupCommit   the leader's next log entry, so that more proposals share it
-    Pipeline      the same entry, while earlier ones are not committed
-    ApplyDelay    applying on a follower, so that it acknowledges newer entries first
+- ``RoundTimer`` starts the next round after a delay, unless a message or proposal starts it earlier.
+- ``GroupCommit`` delays the leader's next log entry, so that more proposals share the entry.
+- ``Pipeline`` delays the leader's next log entry while earlier entries are uncommitted.
+- ``ApplyDelay`` lets a follower acknowledge new entries before it applies older entries.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
 # fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
 TIMER_SLACK_S: Final = 0.0001
-# If waiting for more proposals gains nothing, group commit is suspended for a growing number of entries. This is the
-# limit of that number, counting the entry that waited in vain.
+# The cap on group commit's exponential backoff. If waiting for more proposals is repeatedly useless, eventually only
+# one log entry in this many waits.
 MAX_BACKOFF_ENTRIES: Final = 63
 # With this many unapplied entries, a node gives priority to applying them: a leader stops appending, and a follower no
 # longer waits for its disk sync before applying.
@@ -181,7 +181,7 @@ class GroupCommit:
         self._appended_s = self._monotonic()
         if self._backoff_left:
             self._backoff_left -= 1
-            # ``note_responded`` is not called during a backoff, so reset the count here.
+            # ``note_responded`` normally resets ``_unanswered``, but the leader skips that call during a backoff.
             self._unanswered = 0
         self._unanswered += proposals
 

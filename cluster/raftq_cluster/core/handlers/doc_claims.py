@@ -48,7 +48,7 @@ def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
             failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, id_=""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
-    # Locks on sets without docs count toward the access token's quota. Operators have no quota, so they get "".
+    # A lock on an empty doc set is charged to the quota of ``token``. Operators are exempt, so use "" for them.
     token = "" if header.is_operator else header.token
     refused = state.docs.claim_refusal(existing, token) or ceilings.refusal(state, operation)
     if refused is not None:

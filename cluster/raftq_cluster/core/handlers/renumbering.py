@@ -1,8 +1,9 @@
 """Give new insertion numbers to a changed task that begins to wait for others, and to its dependents.
 
-A link stores only an id, and ids can be reused. ``unblocking`` tells by insertion numbers (``seq``) which task is
-meant: a dependent with a lower number than the task "a" waits for an earlier "a", which has ended. So a dependent must
-get a higher number than the tasks that it waits for.
+A task's link to a dependency stores only the dependency's id, and ids can be reused. So ``unblocking`` also compares
+insertion numbers (``seq``). Suppose that a task waits for the id "a", but the current task "a" has a higher number. The
+link is then taken to mean an earlier "a", which has ended. So a dependent must get a higher number than the tasks that
+it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
 renumbered to the next free number, say 9. Now the numbers of its own dependents are too low, so they are renumbered

@@ -47,8 +47,8 @@ class CopyOnWrite:
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
-        # Once the item's epoch is raised, changes no longer save the item for older snapshots either. So give those
-        # snapshots their copies now.
+        # The item's epoch is raised below, which tells all older snapshots too that they have a copy of the item. So
+        # first save a copy for each older snapshot that still needs it.
         if self.older is not None:
             save_before_change(self.older, item)
         item.epoch = self.epoch

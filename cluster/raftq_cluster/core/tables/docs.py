@@ -29,8 +29,8 @@ MAX_EMPTY_SETS_KEPT: Final = 100_000
 MAX_EMPTY_SETS: Final = 1_000_000
 # The most empty doc sets that one log entry deletes (a few milliseconds of work).
 MAX_DELETED_SETS: Final = 2_000
-# ``DocStore.deletion_heap`` is rebuilt without its stale items once it has more than two items per empty set, plus this
-# many.
+# The slack for stale items in ``DocStore.deletion_heap``. The heap is rebuilt when its length exceeds twice the number
+# of empty doc sets by more than this.
 MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
@@ -40,10 +40,10 @@ _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrg
 
 
 def charged_name(namespace: str, key: str) -> str:
-    """Return the name whose prefix is charged for the storage of a doc set.
+    """Return the name that decides which prefix's storage quota a doc set counts toward.
 
-    Normally that is the namespace. But requests to delete job history share one namespace, so for them it is the key,
-    which begins with the prefix to charge.
+    Normally that name is the namespace. The exception is ``DELETIONS_NAMESPACE``, which stores the requests of all
+    prefixes to delete job history. There, the key begins with the prefix, so return the key.
     """
     return key if namespace == DELETIONS_NAMESPACE else namespace
 
@@ -179,7 +179,7 @@ class DocStore:
         # A heap of (deletion time, namespace, key) for empty sets. If a set changes, its old item stays in the heap,
         # and is skipped later.
         self.deletion_heap: list[tuple[int, str, str]] = []
-        self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
+        self.gc_index = GcIndex()  # the namespaces whose names ask for garbage collection
         # The options of each declared job or workflow function, by queue. They are parsed from the declaring docs.
         self.functions: dict[str, Function] = {}
         # The queues whose function declaration has changed, and which ``State.update_redeclared`` has yet to process.
@@ -299,7 +299,10 @@ class DocStore:
         return len(ids) or 1
 
     def charge_to_token(self, doc_set: DocSet, token: str) -> None:
-        """Set the access token whose quota of empty sets this set counts toward while it has no docs; "" for none."""
+        """Charge a doc set to an access token's quota of empty sets, or to no quota if ``token`` is "".
+
+        The charge applies whenever the set is empty.
+        """
         if doc_set.token == token:
             return
         save_before_change(self.copies, doc_set)

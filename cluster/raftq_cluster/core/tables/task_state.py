@@ -12,10 +12,11 @@ JobState: TypeAlias = Literal[
 
 
 def is_worker_queue(queue: str) -> bool:
-    """Return whether a queue is a function's done queue, whose tasks workers trust to be real results.
+    """Return whether a queue is a job function's done queue, which keeps the function's finished jobs.
 
-    Adding a task to such a queue needs the permission ``change`` as well as ``insert``. A queue with ``gc=0`` that
-    belongs to no function does not count, because EntroQ's clients put ordinary expiring tasks there.
+    Workers trust the results in such a queue, so adding a task needs the permission ``change`` as well as ``insert``.
+    EntroQ's clients also use queues with the role "done", for ordinary expiring tasks. Those queues belong to no
+    function, and the second test excludes them.
     """
     return role_of(queue) == "done" and role_of(work_queue_of(queue)) != "done"
 

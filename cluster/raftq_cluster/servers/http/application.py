@@ -120,7 +120,7 @@ class Application:
         # ``add_route`` requires a handler, but that handler is never called. The router is used only to match paths.
         bound = self._router.add_route(route.method, route.path, self.dispatch)
         address = "" if bound.resource is None else bound.resource.canonical
-        # All catch-all routes share one metrics label, including the routes of other queues' protocols.
+        # All catch-all routes share one metrics label, even those of compatibility protocols.
         label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{route.method} {address}"
         self._by_route[bound] = _Endpoint(route, label, has_unlimited_body, is_dashboard)
         if "{" not in route.path:
@@ -235,7 +235,7 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
     verb = VERBS[route.name]
     quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
-    # Do not batch claims. A claim that is submitted alone and finds no task needs no log entry.
+    # Submit each claim alone, because it then needs no log entry if it finds no task.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
 
     async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
@@ -300,9 +300,9 @@ async def _run_together(
 
 
 async def _wait_for_capacity(context: Context, tenant: str) -> None:
-    """Wait until the memory of the responses that the tenant has not read yet is below its quota.
+    """Wait until the tenant's unread responses take less memory than its quota allows.
 
-    This is for responses to writes. A write has already taken effect, so it cannot be refused as a listing would be.
+    Responses to writes wait here. A listing over the quota is refused instead, but a write has already taken effect.
     """
     while not context.service.quotas.unread.has_capacity(tenant):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)

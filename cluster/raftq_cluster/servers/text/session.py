@@ -137,7 +137,8 @@ class Session:
                 self._service.submit(
                     part.operations, WatchedSink(sink, lambda: self._drops_uploads)
                 )
-                # The callback of the first shard's part subtracts all of ``size_bytes``, so later parts subtract 0.
+                # ``size_bytes`` was added to ``in_flight_bytes`` once, so only one callback may subtract it again. Pass
+                # 0 to the callbacks of the remaining shards.
                 size_bytes = 0
         for wait in batch.waits:
             self._start_wait(wait)
@@ -272,7 +273,8 @@ class Session:
     def _deliver_one(self, reply_spec: ReplySpec, index: int, outcome: Outcome) -> None:
         """Send the reply to one operation.
 
-        A large reply is rendered in a thread, and counts against the quota for unread replies from now on.
+        A large reply is rendered in a thread. Before the rendering starts, the reply's size is charged to the tenant's
+        quota for unread replies. If that quota is used up, the client gets the error ``NO_ROOM`` instead.
         """
         render, rid, extra = reply_spec
         size_bytes = claimed_bytes((outcome,))

@@ -147,8 +147,8 @@ class _Action:
                 # Some tasks were already changed, so return their count instead of the error. The client gets the error
                 # with its next request.
                 break
-            # Stop after the last page. Also stop if a page with a filter has changed no task, because searching for
-            # that page has used up the scanning budget of one request.
+            # Stop after the last page. Also stop if a filter is set and this page has changed no task: the search for
+            # matches has then already scanned as much as one request may.
             if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET

@@ -87,9 +87,8 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
     if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
     modification = acting_on(task, request.claimant)
-    # A plain task (not a job) is deleted, because its worker stops only when the task is gone. A job must be cancelled
-    # instead, because its dependents would treat a deletion as a success. Until a worker has declared its function, a
-    # job looks like a plain task. So when in doubt, cancel.
+    # Cancel a job, because its dependents would take a deletion for a success. Delete a plain task, because only that
+    # stops its worker. When in doubt, cancel: a job looks like a plain task until a worker declares its function.
     may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
     if task.kind or task.key or task.after_needs or may_be_job:
         change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
@@ -142,8 +141,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return unchanged(
             task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
         )
-    # Normally keep the task's claim count. It shows that the job has started once, so that the job cannot expire. In an
-    # SQS queue, reset the count, because the redrive policy would otherwise dead-letter the task again.
+    # Only a job that was never claimed can expire, so normally keep the task's claim count. In an SQS queue, reset the
+    # count, because the redrive policy dead-letters tasks with too many claims.
     change = wire.Change(
         id=task.id,
         version=task.version,

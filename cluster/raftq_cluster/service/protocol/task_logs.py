@@ -130,8 +130,8 @@ def job_header_of(header: Raw, path: str, limits: Limits) -> bytes:
 
     ``path`` locates that part in the request, for errors. Raises the same errors as :func:`log_parts_of`.
     """
-    # A whole task must fit into one message between nodes. So the header gets only the room that is left beside a value
-    # and a result of ``max_value_bytes`` each.
+    # A task's value, result and header must fit into one message between nodes together. The value and the result may
+    # each take ``max_value_bytes``, so limit the header to the remaining room.
     room_bytes = 2 * (MAX_VALUE_BYTES - limits.max_value_bytes) + MAX_ENVELOPE_BYTES
     field = f"{path}.job_header"
     text = _object_of(header, field, min(limits.max_value_bytes, room_bytes))

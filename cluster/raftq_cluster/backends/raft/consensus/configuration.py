@@ -49,7 +49,7 @@ class Remove(NamedTuple):
 
 
 class Ban(NamedTuple):
-    """Remove a node if it is a member, and refuse any node with this name from now on."""
+    """Remove a node if it is a member, and refuse any node with this name until an ``Unban`` lifts the ban."""
 
     id: str
 

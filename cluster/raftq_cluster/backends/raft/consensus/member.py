@@ -247,7 +247,8 @@ class Consensus:
         if term:
             self.replication.begin(self.peers(), self._connected.__contains__, self._monotonic())
             self._last_append = None
-            # A leader whose initial no-op is at index 1 is the cluster's first, so it logs the format to use.
+            # Every new leader begins by appending a no-op. If that is at index 1, the cluster is new, so also append
+            # the log format that the cluster will use.
             if self.core.noop_index == 1 and self._new_log_format > self._log.log_format:
                 self.core.append(format_command(self._new_log_format))
         else:
@@ -346,7 +347,7 @@ class Consensus:
         elif peer == core.leader and peer in self._connected:
             self._leader_seen_s = self._monotonic()
             core.set_election_timer()
-            # Reply with ReadIndex round 0, so that the reply confirms no reads.
+            # The 0 is the ReadIndex round. It makes the reply a mere sign of life, which confirms no reads.
             self._send(peer, HeartbeatAck(core.term, 0))
 
     def apply_configuration(self) -> None:
@@ -392,8 +393,8 @@ class Consensus:
         verified, retry_from, prev_index, rows = check_append(
             self._log.memory, core.commit_index, append
         )
-        # Drop the rows if they need a truncation before the term is on disk, or if the disk is full. The leader resends
-        # them after its next heartbeat is rejected.
+        # Ignore the new entries (``rows``) if the disk is full, or if they would overwrite entries before the leader's
+        # term is saved on disk. This node then rejects the next heartbeat, which makes the leader resend them.
         if rows and not self._may_truncate(append.term, prev_index):
             rows, verified = (), 0
         elif rows:

@@ -56,9 +56,13 @@ def check_peer(cluster_id: str, members: Iterable[Member], peer: PeerIdentity) -
 def is_removed(response: Response, identity: NodeIdentity, config_index: int) -> bool:
     """Return whether a member's response proves that this node was removed from the cluster.
 
-    The response's member list must be committed and must lack this node. It must be at least as new as this node's
-    current list, whose log index is ``config_index``. (The two are the same if this node has received its own removal.)
-    It must also be newer than the list with which this node joined, because a new member's log may still be empty.
+    The response's member list is proof if all of the following hold:
+
+    - The list is committed, and this node is missing from it.
+    - The list is at least as new as this node's current list, whose log index is ``config_index``. The two lists are
+      the same if this node has received its own removal.
+    - The list is newer than the list with which this node joined. A new member's log may still be empty, so
+      ``config_index`` alone would not rule out a list from before the join.
     """
     if not isinstance(response, FormedNode) or response.cluster_id != identity.cluster_id:
         return False

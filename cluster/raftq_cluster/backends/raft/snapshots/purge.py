@@ -110,10 +110,10 @@ class Purger:
         return partly_used | garbage
 
     def _next_batch(self, numbers: list[int]) -> set[int]:
-        """Return the longest prefix of the value files ``numbers`` that there is disk space to rewrite.
+        """Choose the value files to rewrite next: as many from the start of ``numbers`` as the disk has space for.
 
-        Each batch costs one snapshot. So if there is space only for a partial batch that is smaller than a snapshot,
-        return no files.
+        Each batch must be followed by a snapshot, so small batches are wasteful. The space must therefore suffice for
+        all the files, or be at least the size of the last snapshot. With less space, return an empty set.
         """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
         max_bytes = self._room_bytes // 2

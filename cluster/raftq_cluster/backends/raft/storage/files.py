@@ -15,8 +15,8 @@ from raftq_cluster.backends.raft.storage.errors import LockedError, storage_erro
 
 DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600
-# With fewer free inodes than this, the disk counts as full. These last inodes are kept for the log, snapshots and
-# hard state, so that a full node can still be drained.
+# With fewer free inodes than this, the disk counts as full. The last inodes are reserved for Raft's log, snapshots and
+# hard state, which the node must still write while workers finish the existing tasks.
 MIN_FREE_FILES: Final = 16
 
 

@@ -1,7 +1,8 @@
-"""The first frame on each side of a connection: which node, which purpose, which versions. Pure.
+"""Define the handshake, the first frames on a connection between two nodes. Pure.
 
-    the node that connects    Hello(versions, purpose, its identity, the node that it wants to reach)
-    the node that accepts     HelloAccepted(version, its identity)  or  HelloRefused(reason)
+The connecting node sends a ``Hello`` with its protocol versions, its purpose, its identity and the node that it wants
+to reach. The accepting node answers with ``HelloAccepted``, which has the chosen version and its own identity, or with
+``HelloRefused``, which has a reason.
 
 The frames are MessagePack maps. Unknown fields are ignored, so that a later version can add some. If the hello has a
 nonce, the accepting node first sends a ``HelloChallenge``, and both authenticate with the cluster secret (see
