@@ -40,10 +40,10 @@ class OpenBatch:
         self._lock = threading.Lock()
 
     def add(self, job: Job[Any], insert: Insert) -> bool:
-        """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
+        """Add a job to this batch or an outer one, and return whether it was added.
 
-        The result is False if no open batch is for the job's cluster, or if the calling task or thread has outlived the
-        ``with`` block.
+        A batch accepts jobs for its own cluster, until its ``with`` block ends. If the result is False, the caller must
+        enqueue the job itself.
         """
         if not self._is_for(job.function.app):
             return self._outer is not None and self._outer.add(job, insert)
@@ -220,7 +220,8 @@ class _Unsent:
         """
         prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
-        # Skip the lookup in a retry, because new ids would change a request that must stay the same.
+        # Look up the dependencies' ids only in the first attempt. A retry reuses the idempotency key, so it must send
+        # exactly the same request.
         if not self._idempotency_key:
             await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:

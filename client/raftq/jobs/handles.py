@@ -236,7 +236,7 @@ class JobRef:
         return task
 
     async def cancel(self, client: AsyncClient) -> bool:
-        """Cancel the job. Return False if it had already ended."""
+        """Cancel the job. Return True on success, and False if the job had already ended."""
         result = await self.act(client, CancelRequest())
         return result is not None and result.outcome in CHANGED
 
@@ -492,7 +492,7 @@ class Job(MigrationHints, Generic[R_co]):
         return task
 
     def _must_wait(self, task: Task) -> bool:
-        """Return whether the job has not ended yet. Raise if waiting is useless or not allowed.
+        """Return whether the caller must keep waiting for the job to end.
 
         Raises:
             JobFailed: the job is in the dead-letter queue.

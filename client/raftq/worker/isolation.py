@@ -69,10 +69,9 @@ class Isolation:
             await self._slots.wait_for_change()
 
     async def _wait_until_alone(self, suspect: TaskRun) -> bool:
-        """Wait until the worker's other runs have ended.
+        """Wait until the worker's other runs have ended, or until the suspect's task is lost or cancelled.
 
-        Return False if that takes too long. The wait also ends, and returns True, if the suspect's task is lost or
-        cancelled.
+        Return True in both cases, and False on a timeout.
         """
         lease = suspect.lease
         leases = self._services.leases

@@ -20,8 +20,8 @@ MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # The next two limits are for unread signals. A restart copies all unread signals to the new journal in one request, so
 # both limits must stay well below the maximum request size.
 #
-# A signal name is refused once its unread signals reach this size. This limit is enforced only while the unread signals
-# of all names total at least ``MAX_UNREAD_BYTES``.
+# Signals with a given name are refused if two conditions hold: the unread signals with that name have reached this
+# size, and all unread signals together have reached ``MAX_UNREAD_BYTES``.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4
 # Once the unread signals reach this total size, the workflow accepts only names that its body has tried to receive.
 MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES

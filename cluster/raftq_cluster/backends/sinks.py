@@ -15,7 +15,10 @@ _log: Final = logging.getLogger(__name__)
 
 
 class WatchedSink:
-    """A callback for outcomes that also tells whether its caller is gone. If so, ``uploads`` stops sending for it."""
+    """A callback for outcomes, with a check of whether the caller has stopped waiting for them.
+
+    ``uploads`` uses that check to stop sending the parts of an abandoned operation.
+    """
 
     __slots__ = ("_sink", "is_abandoned")
 
@@ -28,7 +31,10 @@ class WatchedSink:
 
 
 def wrapping(sink: Sink, wrapper: Sink) -> Sink:
-    """Return ``wrapper`` with the ``is_abandoned`` check of ``sink``, if any. ``wrapper`` must forward to ``sink``."""
+    """Return ``wrapper``, a callback that forwards outcomes to ``sink``.
+
+    If ``sink`` is a ``WatchedSink``, the result is a ``WatchedSink`` too, with the same ``is_abandoned`` check.
+    """
     return WatchedSink(wrapper, sink.is_abandoned) if isinstance(sink, WatchedSink) else wrapper
 
 

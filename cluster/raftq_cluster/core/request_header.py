@@ -23,7 +23,7 @@ class StoreLimit(NamedTuple):
         node: the member whose limit this is, if a refusal should name it.
         full_at: the logical size from which new work is refused.
         headroom: the bytes beyond ``full_at`` that work in progress may use.
-        limits_errors: whether error texts, too, are refused at the end of the headroom.
+        limits_errors: whether this limit also applies to error texts, once the headroom is used up.
         reserve: the space below ``full_at`` that only operators may use. None if prefixes have no shares.
         elsewhere: the part of the logical size that does not use this resource.
     """
@@ -47,10 +47,10 @@ class PrefixCap(NamedTuple):
 
 
 class Ceilings(NamedTuple):
-    """The storage limits to check for one operation. The submitting node includes those that it could reach.
+    """The storage limits to check for one operation. The submitting node omits limits that are out of reach.
 
     Attributes:
-        max_key_bytes: the memory for idempotency keys; None if the access token has no quota of it.
+        max_key_bytes: the memory limit for idempotency keys; None if the access token has no quota for keys.
         limits: the limits of the whole store.
         caps: the limits of individual prefixes.
         prefixes: the prefixes that ``caps`` covers, or None for all. The operation may not add data to any other

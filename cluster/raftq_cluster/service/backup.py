@@ -3,8 +3,8 @@
 A file has a header, parts with records of the state (see ``snapshot.RECORDS``), and a footer. Only one or two parts are
 in memory at a time, however large the state is. An imported file is not trusted, so each record is validated.
 
-An import that replaces the state deletes it first. So it works from a temporary copy of the file, which is verified as
-it is written (:func:`verified_copy`).
+An import that replaces the state deletes it first. A damaged file must be detected before that, so the whole file is
+first verified and saved as a temporary copy (:func:`verified_copy`).
 """
 
 import asyncio
@@ -163,8 +163,8 @@ class IncomingFile:
         if frame.shards:
             is_own = shard in frame.shards if shard else len(frame.shards) == 1
         else:
-            # The file comes from a cluster without shards. Such a cluster becomes the default shard when shards are
-            # added. So only on the default shard may the file replace existing data.
+            # The file comes from a cluster without shards. When shards are added to such a cluster, its data stays in
+            # the default shard. So allow an import that replaces existing data only on that shard.
             is_own = self._is_default_shard or not self.replaces
         if not is_own:
             source = (

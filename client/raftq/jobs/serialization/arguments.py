@@ -4,8 +4,8 @@ The arguments are plain JSON, such as ``{"to": "ada@example.org"}``, so any prog
 header stores what that JSON cannot express, such as the name of a time zone. If another decorator wraps the function,
 the header also records which arguments were passed by position, because the wrapper could depend on that.
 
-Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
-once more at the first use.
+Type hints are read when a function is decorated. If a hint names a type that the module defines further down, the hints
+are read again when they are first used.
 """
 
 import inspect
@@ -421,10 +421,9 @@ def _elements_of(hint: Any) -> tuple[Any, ...]:
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
-    """Raise TypeError if an argument cannot be restored without its type hint, which could not be resolved.
+    """Check that an argument can be decoded without a type hint. Call this if its hint could not be resolved.
 
-    That applies to an object that encoding has turned into a string, dict or list, such as a UUID or a dataclass.
-
+    Raise TypeError for an object that encoding has turned into a string, dict or list, such as a UUID or a dataclass.
     The items of a list or dict are not checked.
     """
     kinds = str | dict | list if is_array(original) else str | dict

@@ -205,9 +205,13 @@ class LogConnection:
     ) -> list[Row]:
         """Append ``inbox_batch`` and ``batch``, unless ``batch`` is already logged. Return entries after ``after``.
 
-        If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
-        nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
-        ``inbox_seen``; the last row is then the notice ``INBOX``. A batch with values can also yield no rows at all.
+        If ``batch`` is missing from the result, apply the returned entries and call again. That happens in these cases:
+
+        - The reply has reached its size limit.
+        - This node is too far behind, so nothing was appended.
+        - The inbox table has tasks newer than ``inbox_seen``, so nothing was appended. The last row is then ``INBOX``.
+
+        If ``batch.values`` is set, the result can also be empty.
 
         If the database's clock is past ``deadline_ms`` (since 1970), the marker ``OUTAGE`` precedes the new entries.
 
@@ -235,9 +239,9 @@ class LogConnection:
         return rows
 
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
-        # Tell the database whether it can skip the check for a change of server. It can once this connection has
-        # appended its first entry, the ``OUTAGE`` marker. Behind a pooler it never can, because the server may change
-        # at any time.
+        # ``is_same_server`` lets the database skip its check for a change of server. That is safe once a direct
+        # connection has appended its first entry, the ``OUTAGE`` marker. Behind a connection pooler (``listens`` is
+        # false), the server can change at any time, so the check always runs.
         is_same_server = self.database.listens and not self._needs_marker
         found = await self._fetch(sql, *after, self._primary.epoch, is_same_server, *values)
         rows = [Row._make(row) for row in found]

@@ -6,8 +6,8 @@ A host is chosen only if all of this is true:
 - No responding host has a newer epoch. The epoch increases with each change of the primary.
 - It passes the checks in ``Primary._check``.
 
-The search runs only when the node opens its connection for the log. All other connections follow to the same host, so
-that none of them stays on an old primary.
+The node chooses the host each time it opens its connection for the log. All other connections then use that same host,
+so that none of them stays on an old primary.
 """
 
 import asyncio

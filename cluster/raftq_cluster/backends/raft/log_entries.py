@@ -1,11 +1,12 @@
 """Encode and decode log entries, and the metadata of snapshots: the member list and the log format.
 
-The first byte of an entry is its kind. Kinds below 16 belong to the Raft library. An entry's bytes are its command.
+An entry's bytes are called its command. The first byte gives the entry's kind; values below 16 belong to the Raft
+library. The remaining bytes depend on the kind:
 
-    0x01                                    NOOP: a new leader has started, or the leader could not write for a while
-    0x10 | member list                      CONFIG
-    0x11 | [[process, number, ...], body]   PROPOSALS: operations, and which process received each part of them
-    0x12 | number                           FORMAT: later entries have this format (``codec.formats``)
+- ``NOOP``: nothing. The entry means that a new leader has started, or that the leader could not write for a while.
+- ``CONFIG``: the member list.
+- ``PROPOSALS``: a flat list with the two numbers of each proposal's ``Origin``, and then the encoded operations.
+- ``FORMAT``: the number of the log format that later entries use (see ``codec.formats``).
 """
 
 from collections.abc import Sequence
@@ -17,7 +18,8 @@ import msgspec
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.rules import FIRST
 
-# A no-op has no payload. It marks a time without a working leader, so applying it extends leases.
+# A no-op has no payload. It follows a time without a working leader, in which workers could not renew their leases. So
+# applying a no-op extends the leases.
 NOOP: Final = 0x01
 CONFIG: Final = 0x10  # the entry contains the complete member list
 # A PROPOSALS entry has the id (``Origin``) of each proposal, and then the encoded operations.

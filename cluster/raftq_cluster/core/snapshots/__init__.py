@@ -1,1 +1,1 @@
-"""The whole state as records: for restarts, followers, exports and digests."""
+"""Convert the whole state to and from records, for restarts, followers, exports and digests."""

@@ -6,7 +6,8 @@ state (ready tasks, idempotency keys), the position is hashed with the record. `
 and produces the same bytes in all versions of Python.
 
 Because the records come from a snapshot, entries can be applied while the digest is calculated. Only the ``GRACE``
-record is left out, because each new leader changes it, and a restart of the cluster must keep the digest.
+record (the leases' grace period after an outage) is left out. Each new leader changes that record, so including it
+would change the digest at every restart of the cluster.
 """
 
 from hashlib import blake2b
@@ -37,7 +38,7 @@ def digest(state: State) -> str:
 
 
 class IncrementalDigest:
-    """Calculates the digest of the state at the moment of its creation, one slice for each step of an iteration.
+    """Calculates a digest of the state as it was when this object was created. Each iteration step hashes one slice.
 
     Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
 

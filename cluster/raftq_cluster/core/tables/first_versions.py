@@ -3,8 +3,8 @@
 A slow worker may still hold an old task while another task with the same id exists. So the new task starts above all
 versions of the old one, and an id with a version always means the same task.
 
-To limit the memory, ids are hashed to slots, and each slot has one number. So the version of a task with a completely
-new id can also start above 0.
+To limit the memory, ids are hashed to slots, and all ids in a slot share one starting version. So a task with a
+completely new id can also start above version 0.
 """
 
 from collections.abc import Iterable

@@ -37,7 +37,8 @@ class Failure(NamedTuple):
 def need_name(task: Task) -> str:
     """Return the name by which other tasks record, in their field ``needs``, that they need this task's result.
 
-    It includes the creation time, so that a later task with the same id is not kept by mistake.
+    A task is retained as long as its result is needed. The name includes the creation time, so that a later task that
+    reuses the id is not retained by mistake.
     """
     return f"{task.id}@{task.created}"
 
@@ -62,7 +63,7 @@ class JobLinks:
         self.needed: dict[str, int] = {}
 
     def count_needs(self, task: Task, sign: int) -> None:
-        """Add ``sign`` (1 or -1) to the count in ``needed`` of each result that ``task`` needs, unless it has ended."""
+        """If ``task`` is unfinished, add ``sign`` (1 or -1) to the count in ``needed`` of each result that it needs."""
         for name in () if task.has_ended() else needs_of(task.shared.optional).split():
             if count := self.needed.pop(name, 0) + sign:
                 self.needed[name] = count

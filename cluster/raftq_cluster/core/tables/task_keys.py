@@ -1,7 +1,8 @@
 """Indexes from a key to the tasks that use it, and from a schedule to its runs. Snapshots store neither index.
 
-A key belongs to the queue into which its task was inserted, wherever the task moves. Of the tasks with one key, at most
-one is the *latest* use; the others have the field ``replaced``. ``handlers/task_keys`` has the rules.
+A key belongs to the queue into which its task was inserted, wherever the task moves. Several tasks can have the same
+key. At most one of them is the *latest*, and the others are marked as ``replaced``. ``handlers/task_keys`` has the
+rules.
 """
 
 from operator import attrgetter

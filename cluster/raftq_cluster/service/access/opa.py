@@ -12,8 +12,9 @@ lacks.
 4. Only the state machine knows which further permissions a move, an ack or a write to a doc set needs. So the agent is
    asked about all that it could need, separately, and those that it allows are granted too.
 
-An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. It and the state
-machine check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
+An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. The state
+machine checks these permissions against the queue that each task is in at that moment. So moving a task after the
+agent's decision cannot evade the policy.
 
 Grants are patterns, so the grant for a queue named "/mail/*" would cover all of "/mail/". The agent is therefore never
 asked about a name that ends with "*". Only the tokens file can allow one.
@@ -59,10 +60,9 @@ from raftq_cluster.service.waiters import NO_TASKS
 
 # While a claim waits for a task, the policy agent is asked at this interval whether the claim is still allowed.
 WAIT_MS: Final = 30_000
-# If the agent refuses a set of permissions, it is asked about each one alone (step 3 in the module docstring). Each
-# question costs a query, so a set larger than this limit is not split, and none of it is granted. A listing is then
-# refused. A read by id instead continues with the token's own permissions, because a refusal would reveal that hidden
-# tasks exist.
+# If the policy agent refuses a set of permissions, it is asked about each permission separately, which costs one query
+# each. This is the largest set for which that is done; a larger set is denied as a whole. A listing then fails. A read
+# of tasks by id continues with the token's own permissions, because an error would reveal that hidden tasks exist.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -95,8 +95,8 @@ class PolicyService(AuthorizedService):
         self._agent = agent
         self._submit_lock = asyncio.Lock()  # keeps operations in the order of their submission
         self._tasks: set[asyncio.Task[None]] = set()
-        # A service that has the permissions with which the latest ``read`` ran. ``workers`` reuses these permissions,
-        # because it cannot await the agent.
+        # A service with the permissions of the latest ``read`` call. The method ``workers`` reuses these permissions,
+        # because it is synchronous and so cannot ask the agent.
         self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -131,7 +131,7 @@ class PolicyService(AuthorizedService):
         return await service.run(operations)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
-        """Wait in intervals of ``WAIT_MS``, so that the wait ends when the agent no longer allows the claim."""
+        """Wait for a task to claim. Every ``WAIT_MS``, ask the agent whether the claim is still allowed."""
         while True:
             part_ms = min(wait_ms, WAIT_MS)
             service = await self._service_for(claim)
@@ -208,8 +208,8 @@ class PolicyService(AuthorizedService):
     async def _granted_for(self, *requests: Operation | ReadRequest) -> Grants:
         """Return the permissions that the token lacks for these requests, and that the agent grants.
 
-        Only the claimant of the last request is sent to the agent. So if you pass several requests, the earlier ones
-        must not have a different claimant.
+        Only the claimant of the last request is sent to the agent. So each earlier request must have the same claimant,
+        or none.
 
         Raises:
             Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
@@ -291,7 +291,7 @@ class PolicyService(AuthorizedService):
     ) -> Grants:
         """Ask the agent about each permission alone, after it has refused the whole set. Return the allowed ones."""
         # Also ask for ``read`` on each queue, because an error message gives details only about queues that the client
-        # may read. The request itself does not need ``reads``, so ``combination`` below does not include them.
+        # may read. These extra permissions are optional, so they are left out of the combined check below.
         reads = [requirement._replace(permission=READ) for requirement in missing]
         asked = {*missing, *reads}
         allowed = [
@@ -420,7 +420,7 @@ def _tasks_in(request: Any) -> Sequence[str]:
 
 def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
-    # Only operations have a header. Queries are handled below.
+    # Look up an operation's permissions in ``EFFECTS``. A query has no header, and is handled below.
     if hasattr(request, "header") and (effects := EFFECTS.get(request.kind)):
         yield from (Requirement(*need) for need in effects.needs(request, ()) if need[0] != ADMIN)
     match request:

@@ -1,4 +1,4 @@
-"""Authorize an operation: refuse it, or rewrite it for the log in the name of its token. Pure.
+"""Authorize an operation: refuse it, or add the token's name and permissions to its header. Does no I/O.
 
 ``checks.effects`` says which permissions each operation needs. This module checks them for the queues and namespaces
 that the operation names.
@@ -27,9 +27,8 @@ from raftq_cluster.service.checks.effects import EFFECTS
 # The length of a request's fingerprint (a hash of its content). ``protocol.requests`` uses the same length.
 _FINGERPRINT_BYTES: Final = 8
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")
-# These kinds of operation are frequent, so they normally go into the log without a header that names the token. They
-# get that header only if they already have a header, such as for an idempotency key, or if the state machine must check
-# a permission.
+# These kinds of operation are frequent, so they are normally logged without the token's name. The name is added in two
+# cases: the operation has a header anyway (as for an idempotency key), or the state machine must check a permission.
 _UNSIGNED: Final = frozenset({op.CLAIM, dialect.SETTLE})
 
 

@@ -1,4 +1,4 @@
-"""What the field ``path`` of a request selects. Pure.
+"""Determine which queues the field ``path`` of a request selects. Does no I/O.
 
 A path selects the queue with that name and all queues below it, by whole segments: ``/shop`` selects ``/shop/mail``,
 but not ``/shopping``. ``/shop/`` and ``/shop/*`` are the same path. A request acts on the queues that its token

@@ -1,4 +1,4 @@
-"""Detect writes of data that is reserved for workers. Such writes need the permission ``change``. Pure.
+"""Detect writes of data that is reserved for workers. Such writes need the permission ``change``. Does no I/O.
 
 Workers and clients trust the following data, so a client that may only enqueue must not be able to forge it:
 
@@ -9,7 +9,7 @@ Workers and clients trust the following data, so a client that may only enqueue 
 - The definitions of SQS queues.
 - The result of a job, and some fields in its header, such as its progress.
 
-``tests/unit/service/test_forged_inserts.py`` fails if the client package gains such a name that is not protected.
+``tests/unit/service/test_forged_inserts.py`` checks that this module covers all such names in the client package.
 """
 
 from collections.abc import Iterator
@@ -52,7 +52,7 @@ def _has_fields(header: Value | None) -> bool:
     try:
         fields = msgspec.json.decode(loaded(header), type=RawHeader)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        # Treat an unreadable header as if it had fields that are reserved for workers, because a client's JSON parser
-        # may be able to read it.
+        # Assume that an unreadable header has fields that are reserved for workers. A client with a more lenient JSON
+        # parser could still find such fields in it, and would trust them.
         return True
     return any(getattr(fields, name) for name in WORKER_FIELDS)

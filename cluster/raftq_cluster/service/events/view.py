@@ -3,9 +3,11 @@
 Readers search the window of recent events (see ``window``) in short time slices, one reader at a time, because a search
 blocks the event loop.
 
-Events of the kind ``counts`` are not in the window. They are made from ``rates``, one for each second, and get a cursor
-that no other event has. If a second ends with the third event of log entry 7, its counts get the cursor (7, 4). That
-sorts before all events of entry 8, so one cursor tells how far a reader has come in both kinds.
+A reader's position is a cursor: a log index, and the number of an event within that log entry.
+
+Events of the kind ``counts`` hold the statistics of one second. They come from ``rates`` instead of the window, and get
+an unused cursor. For example, if a second ends after log entry 7, which has three events, its counts get the cursor
+(7, 4). That sorts before all events of entry 8, so a reader needs only one cursor for both sources.
 """
 
 import asyncio
@@ -293,7 +295,8 @@ class EventView:
     def _with_counts(self, scan: _Scan, begin: Cursor, event_filter: EventFilter) -> _Scan:
         """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
         rates = self._feed.rates
-        # End the current second if it is over. Normally the next log entry does that, but the node may be idle.
+        # Complete the last second's counts if that second is over. Normally the next log entry does that, but an idle
+        # node gets no entries.
         if scan.is_end:
             rates.end_second(self._now_ms(), self._feed.window.end)
         # Move any pending per-second counts into ``rates.seconds`` now. Otherwise the reader's cursor could advance
@@ -339,8 +342,8 @@ class EventView:
         return found
 
     def _shows_counts_of(self, queue: str, prefixes: tuple[str, ...]) -> bool:
-        # Hide ``OTHERS``, the sum of the unlisted queues. It can include queues that the client may not read, or has
-        # not asked for.
+        # ``OTHERS`` is the total of the queues without their own counts. Hide it, because it can include queues outside
+        # the client's permissions or filter.
         if queue == OTHERS:
             return False
         is_wanted = not prefixes or queue.startswith(prefixes)

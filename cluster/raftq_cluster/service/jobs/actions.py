@@ -170,9 +170,10 @@ class _Action(ABC):
         return reply
 
     async def _find(self, names: Sequence[str]) -> dict[str, wire.Task | None]:
-        """Read the tasks with these ids, without their values. If the request selects by key, the only name is "".
+        """Read the selected tasks without their values, and return them by name.
 
-        A name maps to None if its task is missing, or does not belong to the queue that the request names.
+        ``names`` holds task ids, or only "" if the request selects by key. A name maps to its task if that task exists
+        and belongs to the requested queue, and otherwise to None.
         """
         request = self._request
         found = dict[str, wire.Task | None].fromkeys(names)
@@ -311,8 +312,8 @@ class _Action(ABC):
         for task in tasks:
             if not self._is_later(task, before):
                 alike[rules.likeness(task)].append(task)
-        # The key None holds the tasks that cannot be batched. Handle them first, because they may depend on batched
-        # tasks, and would react when those are changed.
+        # ``alike[None]`` has the tasks that cannot be batched. Handle them first, because they may be waiting for a
+        # batched task, and changing that task could unblock them.
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
         for batch in [
@@ -324,7 +325,7 @@ class _Action(ABC):
     async def _apply_one_plan(self, tasks: Sequence[wire.Task]) -> bool:
         """Plan the change of the first task, and make the same change to all ``tasks`` in one modification.
 
-        Return False if nothing was changed.
+        Return whether that succeeded. If the result is False, all tasks are unchanged.
         """
         step = await self._step(tasks[0].id, tasks[0])
         if step.plan.modification is None:
@@ -477,8 +478,8 @@ class _Cancel(_Action):
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
             return task.modified > before
-        # A child of a workflow that is being cancelled is never too new. The workflow may have kept starting children
-        # while the operator was confirming the command.
+        # The cutoff time does not protect the children of a workflow that is being cancelled. The workflow may have
+        # started more children while the operator was confirming the command, and they must be cancelled too.
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
@@ -489,7 +490,7 @@ class _Cancel(_Action):
         ancestry = self._ancestry
         listed = {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
-        # Cancel the tasks that wait for dependencies first too, because cancelling a dependency could start them.
+        # ``first`` also includes the blocked tasks, because cancelling their dependencies before them could start them.
         first = {task.id: task for task in tasks if task.after and not task.parent}
         first |= {ancestor.id: ancestor for task in tasks for ancestor in ancestry.ancestors(task)}
         levels = defaultdict[int, list[wire.Task]](list)

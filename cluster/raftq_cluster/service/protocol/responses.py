@@ -69,7 +69,7 @@ def task_document(
     task.modified = row.modified
     task.origin = row.origin
     task.kind = wire.KINDS[row.kind] if row.kind else UNSET
-    if row.err:  # ``error`` groups failures: the first line of ``err``, variable parts masked
+    if row.err:  # ``error`` is a summary of ``err``, by which similar failures are grouped
         task.err = row.err
         task.error = mask_error(first_line(row.err))
     if row.after or row.group:

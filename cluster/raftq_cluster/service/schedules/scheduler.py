@@ -34,11 +34,11 @@ CLAIMANT: Final = "raftq-scheduler"
 # The scheduler yields to the event loop after this many schedules, because evaluating one cron expression can take
 # milliseconds.
 _SLICE_SIZE: Final = 10
-# Under sustained load, the scheduler rests as long as each batch took, but at most this long. A slower batch was
-# waiting for the leader or the database, not using the CPU.
+# Under sustained load, the scheduler rests after each batch for as long as the batch took, to leave CPU time to
+# clients. This caps that rest, because a longer batch has mostly waited for the leader or the database.
 _MAX_BATCH_S: Final = 1.0
-# How long the scheduler may work without resting, so that the many schedules that are due on the hour run at full
-# speed.
+# How long the scheduler may work at full speed before it starts to rest between batches. This allows for bursts, such
+# as the many schedules that are due on the hour.
 _BURST_S: Final = 15.0
 _MAX_ERROR_CHARS: Final = 400
 _HEADER: Final = op.RequestHeader(is_scheduler=True)

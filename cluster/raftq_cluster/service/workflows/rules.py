@@ -106,7 +106,7 @@ def successor_of(task: wire.Task) -> str:
 
 
 def fork_refusal(task: wire.Task) -> str:
-    """Return why a workflow cannot be forked, or "" if it can. The workflow must not have been forked before."""
+    """Return why a workflow cannot be forked, or "" if it can. The caller must first rule out an existing fork."""
     if (incomplete := fork_of(task)) is not None:
         complete = command_line("raftq fork", incomplete.id)
         return f"{task.id} is an incomplete fork. To complete it: {complete}"
@@ -340,7 +340,7 @@ def _appends(id_: str, journal: Sequence[bytes], start: int, limits: Limits) -> 
 
 
 def requeue_refusal(task: wire.Task) -> str:
-    """Return why an ended or failed workflow cannot be requeued, with the command to use instead; "" if it can."""
+    """Return "" if an ended or failed workflow can be requeued. Otherwise return why not, and what to run instead."""
     if successor := successor_of(task):
         return forks.fork_advice(task.id, _forked_as(successor), successor)
     if not is_decided(task):

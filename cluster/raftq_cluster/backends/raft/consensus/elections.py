@@ -13,10 +13,10 @@ An election that the leader has asked for, to transfer leadership, is forced: it
 vote requests are sent only when this node's own term and vote are on disk.
 
 An election takes two sequential syncs: the candidate's vote, then the voters'. On slow disks that is longer than the
-election timeout, and each new election would cancel the previous one. So a node that awaits votes neither campaigns nor
-grants pre-votes. It awaits votes while its own term and vote are not on disk, and afterwards for a multiple of the time
-that its vote took, because the other voters' disks may be as slow. This only delays elections, so it cannot affect
-safety.
+election timeout, and each new election would cancel the previous one. So after voting, a node waits before it campaigns
+or grants pre-votes again. It first waits until its own term and vote are on disk. It then waits ``VOTE_WAIT_FACTOR``
+times as long as that took, because the other voters' disks may be as slow. This only delays elections, so it cannot
+affect safety.
 
 On a slow link, nodes often request pre-votes at the same time, and would then split the votes. So a node that grants a
 pre-vote to a rival with a newer log or a lower id gives up its own attempt. It does so only once in a term, because the
@@ -89,8 +89,7 @@ class Elections:
         # The term of the election that this node started for a leadership transfer; otherwise 0.
         self._forced_term = 0
         self._voted_s = 0.0  # when this node last voted, for itself or for another node
-        # (Term of this node's last vote, deadline). Until the deadline, the election in that term counts as still
-        # running.
+        # The term of this node's last vote, and the time until which the node waits for that election's result.
         self._vote_wait = (0, 0.0)
         # Messages that wait until the vote is on disk: (peer, message, term in which the message is valid).
         self.unsent: list[tuple[str, Message, int]] = []
@@ -136,8 +135,8 @@ class Elections:
         if core.leader:  # the election is decided
             return False
         term, until_s = self._vote_wait
-        # Queued messages also count as waiting: the vote has just reached the disk, and ``send_queued`` has not yet
-        # sent them and set the deadline.
+        # The deadline is set when ``send_queued`` sends this node's vote or vote requests. If they are still in
+        # ``unsent``, there is no deadline yet, but the election is in progress.
         return bool(self.unsent) or (term == core.term and self._monotonic() < until_s)
 
     def _begin_election(self, term: int, *, is_forced: bool) -> None:

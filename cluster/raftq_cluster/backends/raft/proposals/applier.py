@@ -1,8 +1,8 @@
 """Apply committed log entries to this node's state machine, and call the sinks of the callers with the outcomes.
 
 A sink is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
-calls it. If a sink, or the listener for events or for claimable tasks, raises, the exception is logged and the applier
-continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
+calls it. Exceptions from sinks, and from the listeners for events and claimable tasks, are logged and ignored. But if
+``apply`` itself raises, for example :class:`ApplyError`, the node must stop.
 
 The applier also keeps a running hash of all applied entries, and ``chain_at`` returns its value at a recent index. This
 differs from the digest, which is a hash of the whole state and is computed only on request.
@@ -204,7 +204,7 @@ class Applier:
         # Build two lists with one item for each proposal of the entry. ``known`` has the ``Proposal`` object, or None
         # if this node does not hold it. ``segments`` has the proposal's operations.
         appended = self._appended.get(index)
-        # The identity test fails if another leader has overwritten the cached entry.
+        # Use the cached entry only if it is the entry being applied. Another leader may have overwritten this index.
         if appended is not None and appended.command is command:
             _, now_ms, seed, proposals = appended
             known = [self._pop_proposal(proposal.origin, proposal.data) for proposal in proposals]

@@ -133,7 +133,7 @@ def read_records(
 def load_snapshot(
     reader: SnapshotReader, formats: Formats, usage: Usage, progress: StartProgress | None = None
 ) -> Applier:
-    """Load the state from a local snapshot, and record in ``usage`` which value files it uses. Blocks."""
+    """Load the state from a local snapshot, and record in ``usage`` which value files it uses. Does blocking I/O."""
     members, log_format = read_snapshot_meta(reader.config, formats)
     with gc_paused():
         machine = restore(read_records(reader, formats[log_format], usage, progress), log_format)

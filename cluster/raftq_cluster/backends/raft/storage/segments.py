@@ -242,11 +242,11 @@ class SegmentWriter:
 
         Does nothing if the latest MARK is up to date, or if the segment has no space for another.
 
-        Until a MARK covers synced records, recovery can mistake damage in them for a torn write.
+        The MARK tells recovery that damage in the synced records is corruption, rather than a write cut off by a crash.
         """
         has_unmarked_records = self._marked < self._content_end <= self.synced
-        # A new commit index justifies a MARK record only once all entries are committed. Before that, the extra sync
-        # would delay the uncommitted entries.
+        # Wait until all entries are committed before writing a MARK just for a new commit index. The MARK costs an
+        # extra sync, which would delay the entries that are still uncommitted.
         last_index, _ = self._base()
         has_unmarked_commit = self._marked_commit_index < last_index == self.commit_index
         needs_mark = has_unmarked_records or has_unmarked_commit
