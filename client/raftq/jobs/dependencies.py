@@ -72,8 +72,8 @@ def referred_job(
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
     stored = results.read(ended[document[JOB]])
-    # The result of an external job comes from a person or another program, so a deploy would not fix a wrong type.
-    # Reject the running job at once in that case, instead of letting it wait for compatible code.
+    # If an external job's result has the wrong type, reject the running job at once. Waiting for a deploy of compatible
+    # code would not help, because that result comes from a person or another program.
     if owner is not None and spec_of(owner).config.is_external:
         try:
             spec_of(owner).arguments.decode_result(*stored, memo and memo.within("declared "))

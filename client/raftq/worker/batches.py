@@ -5,16 +5,19 @@ shared. The call is interrupted only when all its runs are, so a cancelled or lo
 
 A failed call does not show which task is at fault. So it counts as an attempt of each task, but dead-letters a task
 only if that task was alone in the call. The error message may quote any of the tasks, so they store only the error's
-class. A *probe* is a task that is retried alone, to test whether an apparent outage is caused by poison tasks. The
-retry's ``max_batch`` is set by the first line that applies:
+class.
 
-    the next attempt is the last                                            1
-    the error is to be retried, and it is an outage (see ``CallHistory``)   no limit, or 1 for a probe
-    otherwise                                                               half of this call
+Each retried task gets a ``max_batch``, the size of the largest batch that it may join. The first rule that applies
+sets it:
+
+1. If the next attempt is the task's last, the task runs alone.
+2. If the error is retryable and looks like an outage (see ``CallHistory``), there is no limit. But one task may be
+   retried alone, as a *probe*, to test whether bad tasks are the real cause.
+3. Otherwise the limit is half the size of the failed call.
 
 Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time become ready
-together. Halved batches and probes become ready a little earlier, so that their ``max_batch`` does not limit the
-batches of the other tasks.
+together. Halved batches and probes become ready a little earlier. Otherwise they would be claimed together with the
+other tasks, and their ``max_batch`` would keep those batches small too.
 """
 
 import asyncio
@@ -38,8 +41,8 @@ from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.shared_state import Limit
 
-# A value of ``Task.claims`` that no task has. It is shown to the supervisor for a call with several tasks. So if the
-# supervisor kills the worker because that call overruns its timeout, no single task is blamed: each counts a crash.
+# The claim count that the supervisor is shown for a call with several tasks. It matches no task's ``claims``. So if the
+# supervisor kills the worker for that call's timeout, no single task is blamed: each task counts a crash.
 _NO_CLAIM: Final = -1
 _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_job_id``
 

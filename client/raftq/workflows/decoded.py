@@ -1,4 +1,4 @@
-"""Record the outcome of validating a journal's values, so that each replay gets the same values. Pure.
+"""Record the outcome of validating a journal's values, so that each replay gets the same values. No I/O.
 
 Some values in a journal must be validated before the workflow can use them: JSON as a producer has sent it, and results
 that were written with an older version of the application's classes. A validator may return something different each

@@ -191,8 +191,8 @@ class Replies:
     def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
         """Mark the updates that still wait for an answer as "unanswered".
 
-        With ``only_unreferenced``, mark only those whose request object has been freed. The body cannot observe this,
-        so it need not be deterministic.
+        With ``only_unreferenced``, mark only the updates whose request object has been freed. The time at which an
+        object is freed can differ in a replay. That is harmless, because the workflow's body cannot observe the mark.
         """
         for number, request in list(self._open.items()):
             if not only_unreferenced or request() is None:

@@ -11,8 +11,8 @@ from typing import Final
 
 # A failure causes a warning after this long. A failover takes less time, so it causes no such warning.
 LASTING_S: Final = 5.0
-# A failure is forgotten if the work is not retried for this long. All loops retry more often than this, so only work
-# that has stopped is forgotten.
+# A failure is forgotten this long after the last failed try. Every loop retries sooner than this, so a failure stays
+# reported for as long as its loop keeps failing.
 FORGET_S: Final = 90.0
 
 _log: Final = logging.getLogger(__name__)

@@ -215,7 +215,7 @@ class LogBackend(ABC):
     async def export(
         self, *, stale: bool = False, prefix: str = ""
     ) -> AsyncIterator[Sequence[Record]]:
-        # The read first makes all due tasks ready, unless ``stale`` is set. Its result is not needed.
+        # Read the time only for the side effect: a read makes all due tasks ready, unless ``stale`` is set.
         await self.read(Time(), stale=stale)
         with closing(export_records(self._machine, prefix)) as batches:
             async with aclosing(self._load_records(batches)) as loaded:

@@ -46,8 +46,7 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     """
     refuse_while_importing(machine)
     # The state machine spreads two kinds of work over several log entries: unblocking dependents, and applying new
-    # settings. An export cannot represent such unfinished work, so refuse it meanwhile.
-    # Some tasks still wait for a dependency that has already ended.
+    # settings. An export cannot represent such unfinished work, so refuse the export until that work is done.
     is_unblocking_dependents = bool(machine.links.ended)
     is_applying_settings = bool(machine.pending_patterns)  # some queues still have old settings
     if is_unblocking_dependents or is_applying_settings:

@@ -1,11 +1,13 @@
-"""Delete the contents of expired queues and namespaces (those with ``gc=`` in their names) in the background.
+"""Delete the contents of expired queues and namespaces in the background.
+
+A queue or namespace can have an expiry time in its name, as in ``/replies/gc=2026-01-01T00:00:00Z``.
 
 Every ``INTERVAL_S`` the leader runs a sweep, which deletes in batches. For each batch, it asks the
 state machine for up to ``BATCH_SIZE`` expired tasks and docs, and logs the operations that delete them. Batches are
 small, so that other operations are not delayed. :mod:`raftq_cluster.core.handlers.queue_gc` decides what has expired.
 
-If there are very many such names, each query examines only some of them, and the next query continues with others. So
-it can take several sweeps until everything is deleted. Source: EntroQ's collector.
+If there are very many names with an expiry time, each query examines only some of them, and the next query continues
+with others. So it can take several sweeps until everything is deleted. Source: EntroQ's collector.
 """
 
 import asyncio
@@ -40,7 +42,7 @@ class Collector:
         self.failure = LastingFailure("expired queues cannot be collected")
         self.tasks = 0  # the number of tasks deleted so far
         self.docs = 0  # the number of docs deleted so far
-        # How many queues and namespaces had an invalid time after ``gc=`` in their name, at the last query.
+        # How many queues and namespaces had an invalid expiry time in their name, at the last query.
         self.malformed = 0
         self.sweeps = 0  # sweeps that ended without an error
         self.seconds = 0.0  # how long these sweeps took together

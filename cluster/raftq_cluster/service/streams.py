@@ -30,7 +30,7 @@ async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tupl
         if refusal.code != "task_not_found" or document.after:
             raise
         # The task may be missing because it has succeeded and was deleted. If its recent events show that, report a
-        # finished stream. The stream is empty, because a job with output would not have been deleted.
+        # finished stream. The stream is empty, because a job with output is kept when it ends.
         index, recent = await call(service, "task_events", TaskEventsRequest(id=document.id))
         if not recent.events or recent.events[-1].kind != "done" or recent.events[-1].to:
             raise

@@ -1,4 +1,4 @@
-"""Store an exception as JSON, and rebuild it in another process, without pickle. Pure."""
+"""Store an exception as JSON, and rebuild it in another process, without pickle. No I/O."""
 
 import json
 from asyncio import CancelledError

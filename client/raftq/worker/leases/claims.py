@@ -1,8 +1,10 @@
 """Send the claims of a worker, and retry one whose outcome is unknown.
 
-If an outage begins between a claim's commit and its response, and outlasts the client's timeout, the worker holds tasks
-that it has never seen. Only the same claim with the same idempotency key returns them. Otherwise they would wait for
-their lease to expire, which counts as a crash of the worker and dead-letters an at-most-once job that has not run.
+The cluster may commit a claim, and then be unreachable until the client times out. The worker then holds tasks that it
+has never seen. To get them, it must repeat the claim with the same idempotency key.
+
+Without that retry, the tasks' leases would expire. An expired lease counts as a crash of the worker, so an at-most-once
+job would be dead-lettered without having run.
 """
 
 from collections.abc import Collection, Sequence
@@ -12,8 +14,9 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
-# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. It is
-# not 0, because on a cancellation, the client withdraws only a claim that was sent with a wait.
+# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. It must
+# be above 0, so that the client withdraws the claim if the call is cancelled. The client does that only for claims that
+# wait.
 RETRY_WAIT_S: Final = 0.1
 READY_WAIT_S: Final = 0.001
 
@@ -21,7 +24,7 @@ READY_WAIT_S: Final = 0.001
 class _Claim(NamedTuple):
     queues: Sequence[str]
     limit: int
-    # The idempotency key for a retry. It is empty unless this claim was sent and its outcome is unknown.
+    # If this claim was sent and its outcome is unknown, the idempotency key for its retry. Otherwise empty.
     key: str = ""
 
 

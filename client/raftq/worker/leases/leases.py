@@ -1,15 +1,15 @@
 """Keep the leases of a worker's tasks alive, and track the current version of each task.
 
-Every request about a held task must name its current version, and increments it. So only one of these four may
-use a task at a time:
+Every request about a held task must name the task's current version, and increments that version. So a task can be in
+only one request at a time. There are four kinds of requests:
 
-    a renewal   once half of any lease has passed, for all leases of which a third has passed
-    a write     of a value or job header that the running handler has set, or of ``expired_leases``
-    a fallback  a renewal by another thread, while the event loop is blocked (:mod:`raftq.worker.leases.blocked_loop`)
-    the commit  which first pins the lease: it waits for the other three, and keeps them from starting
+- A *renewal* starts once half of any lease has passed. It includes all leases of which a third has passed.
+- A *write* stores a value or job header that the running handler has set, or the count ``expired_leases``.
+- A *fallback* is a renewal by another thread while the event loop is blocked (:mod:`raftq.worker.leases.blocked_loop`).
+- The *commit* first *pins* the lease: it waits for the other requests to end, and keeps new ones from starting.
 
-The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new
-version, and the higher one counts.
+There is one exception. A fallback may overlap with a request of the event loop, because the blocked loop cannot finish
+that request. Both may then get a new version, and the higher version counts.
 
 For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
@@ -89,7 +89,8 @@ MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request 
 # The interval at which the tasks given to ``LeaseRenewer.watch`` are polled for cancellations and changes.
 WATCH_S: Final = 0.5
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
-# The write rate for one task's value, so that a large value is written less often than every ``WRITE_S``.
+# The most bytes per second that are written for one task's value. A large value therefore waits longer than ``WRITE_S``
+# between writes.
 WRITE_BYTES_PER_S: Final = 100_000
 
 _log = logging.getLogger("raftq.worker")
@@ -144,8 +145,8 @@ class Lease:
         Such a renewal can make the commit fail on an outdated version, so the lease's holder must then send it again.
         """
 
-        # ``ValueWrites`` records here what it has sent, and when, so that nothing is sent twice.
-        # The last value and job header from the handler that the node has stored or refused.
+        # ``ValueWrites`` records here what it has sent, and when, so that nothing is sent twice. ``written`` is the
+        # handler's last value and job header that the node has stored or refused.
         self.written = UNCHANGED
         self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
@@ -337,7 +338,7 @@ class LeaseRenewer:
 
         ``commit(change)`` must send that request with the header's change added, and return the error or None.
 
-        Return False if the request was not applied. The background write loop then stores the header later.
+        Return whether the request was applied. After a failure, the background write loop stores the header later.
         """
         lease = self._leases.get(task.id)
         while lease is not None and not lease.end_reason:
@@ -497,7 +498,7 @@ class LeaseRenewer:
 
     def _begin_renewal(self, batch: list[Lease]) -> None:
         self._begin_request(batch)
-        # In the background, so that a renewal that waits for an unavailable shard holds up no other lease.
+        # Renew in the background, so that other renewals can go on if this one waits for an unavailable shard.
         self._spawn(self._renew(batch)).add_done_callback(partial(self._end_request, batch))
 
     def watch(self, task: Task) -> None:
@@ -548,7 +549,7 @@ class LeaseRenewer:
 
     async def _write_forever(self) -> None:
         while True:
-            # Reset the flag first, so that a value that is set from now on wakes this loop.
+            # Clear the flag before reading the leases, so that a value that is set after the read wakes this loop.
             self._is_wakeup_scheduled = False
             idle = self._idle_leases()
             now = self._clock.monotonic()
@@ -765,7 +766,8 @@ class ValueWrites:
         self._client = client
         self._clock = clock
         self._writes = [_write_of(lease) for lease in batch]
-        # If the request is so large that the leases must be extended first, ``send`` only sets this to its size.
+        # Normally 0. If the request is so large that the leases must be extended first, ``send`` sends nothing, and
+        # stores the request's size here.
         self.upload_bytes = 0
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
@@ -826,7 +828,7 @@ def _write_of(lease: Lease) -> _Write:
     status = lease.channel.latest_status
     value, job_header = UNCHANGED if contents is lease.written else contents
     # Pass the task's count of expired leases, so that this change does not reset it. The count detects tasks that crash
-    # their workers, and a handler that reports progress can still do that.
+    # their workers, and a handler that reports progress can still crash afterwards.
     kept = lease.task.expired_leases or None
     change = lease.task.change(
         value=value, job_header=job_header, expired_leases=kept, **status or {}

@@ -35,8 +35,8 @@ from raftq.worker.stats import WorkerStats
 MAX_MERGED_COMMITS: Final = 200
 MAX_MERGED_BYTES: Final = 4 * 2**20
 MAX_IN_FLIGHT: Final = 16  # the maximum number of concurrent merged requests
-# The next request is sent no sooner than this time per request in flight after the previous one. Without this spacing,
-# a burst of small requests would use up ``MAX_IN_FLIGHT``, and later commits would have to wait.
+# The minimum gap between two requests is this time, multiplied by the number of requests in flight. Without this
+# spacing, a burst of small requests would use up ``MAX_IN_FLIGHT``, and later commits would have to wait.
 SPACING_S: Final = 0.002
 RETRY: Final = Backoff(0.1, 5.0)  # the backoff between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
@@ -214,8 +214,8 @@ class Committer:
         }
 
         async def send() -> None:
-            # Update the commits to the tasks' new versions. Skip a task that was cancelled meanwhile, so that the node
-            # refuses its commit as outdated.
+            # Update the commits to the tasks' new versions. A task that was cancelled meanwhile keeps its old version,
+            # so that the node refuses its commit as outdated.
             versions = {
                 lease.task.id: lease.task.version
                 for lease in was_cancelled

@@ -3,7 +3,8 @@
 A group can have a custom rate (in its *plan*). All other groups use the queue's setting ``rate_per_group``.
 
 Each group has a token bucket (``tables/rates``), which is stored in ``State.rate_limits``. A bucket is one timestamp,
-``empty_at_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
+``empty_at_us``. The group has used all tokens that were generated up to that time, and may use the later ones. A group
+without a stored bucket has the timestamp 0, which means a full bucket.
 
 A group without a token is throttled: its tasks cannot be claimed until the next token is available. ``reevaluate``
 decides whether a group is throttled, from its ``empty_at_us``, the settings and the log time. A group's key is
@@ -44,8 +45,8 @@ def consume(state: State, queue: Queue, group: str) -> None:
     if rate is None:
         return
     key = group_key(queue.name, group)
-    # Right after a change of its rate, a group without a token may not be throttled yet, so a claim can still take its
-    # task. That would put ``empty_at_us`` into the future, so cap it at the current log time.
+    # Cap ``empty_at_us`` at the current time, so that the group never owes tokens. A claim can find the bucket empty
+    # right after a change of the rate, because the group may not have been throttled yet.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )

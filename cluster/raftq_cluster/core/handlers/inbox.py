@@ -14,8 +14,8 @@ says how far the worker has read (``seen``). If the inbox has a later message:
 
 A signal can address a workflow by its key:
 
-- A repeat of the signal must not reach the next workflow with that key. So the signal's receipt is stored like an
-  idempotency key, and a repeat gets the stored receipt.
+- If the sender retries, a newer workflow may have the key by then, and must not get the signal. So the signal's receipt
+  is stored like an idempotency key, and a retry gets the stored receipt.
 - If the key is free, a new signal goes to the workflow that the same modification inserts.
 
 A workflow fails if its journal is full, so two limits refuse senders before that happens:
@@ -182,7 +182,7 @@ def backlog_refusal(
 ) -> Refused | None:
     """Refuse a modification's signals if one of their recipients, ``tasks``, has too many unread messages."""
     sizes: dict[str, int] = {}
-    # Check changed tasks even if they accept no signals now, because the change may requeue a dead letter.
+    # Also check each task that this modification changes: a dead letter accepts signals again once it is requeued.
     changed = {change[CHANGE_ID] for change in operation.changes}
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         if not (receipt(task).accepted or task.id in changed):

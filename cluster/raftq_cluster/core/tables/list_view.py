@@ -5,7 +5,8 @@ view copies nothing at first. Instead, the list's owner reports each position be
 old member. The owner refers to its views weakly, so that a view needs no closing if its snapshot is abandoned.
 
 A view can also mark the tail of the list, from the position ``mark_at`` on, with None before and after it. With
-``mark_at=2``, the list ``[a, b, c]`` is read as ``a, b, None, c, None``. ``ReadyTasks`` marks its unsorted tasks so.
+``mark_at=2``, the list ``[a, b, c]`` is read as ``a, b, None, c, None``. ``ReadyTasks`` uses this to mark its unsorted
+tasks.
 """
 
 from collections.abc import Iterable, Iterator
@@ -54,8 +55,8 @@ def view_of(
 ) -> "tuple[Iterable[T | None], tuple[ref[ListView[T]], ...]]":
     """Return a frozen view of ``items``, and the updated tuple of the list's open views, which the caller must store.
 
-    A short list is simply copied. The view has None before and after the members from ``mark_at`` on. For no such
-    markers, pass ``len(items)``.
+    A short list is simply copied. The view encloses the tail ``items[mark_at:]`` in two None markers. To get a view
+    without markers, pass ``len(items)`` as ``mark_at``.
     """
     if len(items) > MAX_COPIED:
         view = ListView(items, mark_at)

@@ -2,8 +2,9 @@
 
 A serial is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
 
-The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: names are
-hashed to slots, and a slot has the highest next serial of its queues. So a folded queue may skip some serials.
+The exact next serial is *kept* for the queues that became empty most recently. To limit memory, all other queues are
+*folded*: their names are hashed to slots, and each slot stores only the highest next serial of its queues. A folded
+queue that is used again continues from its slot's number, so it may skip some serials.
 """
 
 from collections import OrderedDict
@@ -26,9 +27,8 @@ class NumberedQueues:
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
-        # Lower bounds for the next serials of the queues that were evicted from ``kept``. ``FirstVersions`` hashes a
-        # string to a slot, and stores a number for each slot that only grows. Here the string is a queue's name instead
-        # of a task's id, and the number is a serial instead of a version.
+        # The serials from which the queues that were evicted from ``kept`` continue. This reuses ``FirstVersions``,
+        # which hashes each name to a slot, and keeps the highest number for each slot.
         self.first_serials = FirstVersions()
 
     def __len__(self) -> int:

@@ -32,7 +32,7 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
 
     A task ends in one of two ways:
 
-    - It moves to a done queue (``gc=0``). ``is_done`` is then True.
+    - It moves to a done queue, which keeps finished tasks. ``is_done`` is then True.
     - It is deleted from any other queue. ``is_done`` is then True only if the worker that holds the task deletes it.
 
     The task has succeeded if ``is_done`` is True and the task is not cancelled or dead-lettered.
@@ -75,8 +75,10 @@ def parent_of(state: State, task: Task) -> Task | None:
 def resumer_of(state: State, task: Task) -> Task | None:
     """Return the parent of a failed child workflow, if the parent could still resume the child. Otherwise return None.
 
-    A parent cannot resume the child after the parent has restarted, or has failed with ``needs_fork``. Nor can a parent
-    that has ended, unless it is itself a failed child that can be resumed.
+    The parent must still be in the run in which the child failed: a restart begins a new run. In addition:
+
+    - An unfinished parent can resume the child, unless the parent has failed with the reason code ``needs_fork``.
+    - An ended parent can resume the child only if the parent is itself a failed child that can be resumed.
     """
     fields = OptionalFields(*task.shared.optional)
     parent = state.tasks.get(fields.parent) if fields.resumed_by else None

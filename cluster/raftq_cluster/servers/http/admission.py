@@ -7,8 +7,9 @@ without tokens checks three headers that a script cannot set. :func:`check_host_
 
 - ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
 - ``Host`` must be a loopback name. A site can point its own name at this machine (DNS rebinding), and its page would
-  then have the right ``Origin``. And without TLS, browsers send ``Sec-Fetch-Site`` to no other host, although some,
-  such as ``0.0.0.0``, reach this machine too. This check refuses all clients, not only browsers.
+  then have the right ``Origin``. Also, some other addresses reach this machine, such as ``0.0.0.0``. They would bypass
+  the next check, because without TLS, browsers send ``Sec-Fetch-Site`` only to loopback names. The ``Host`` check
+  applies to all clients, not only browsers.
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
   The other site could not read the response, but would learn that there is one. So the router calls
   :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.

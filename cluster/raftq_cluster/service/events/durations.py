@@ -6,7 +6,7 @@ Durations are counted in logarithmic buckets, eight for each power of two, so a 
     bucket            0..15    16..23    24..31    32..39
     its width in ms   1        2         4         8
 
-Durations are computed from events, so a run whose claim this node has not seen is not measured.
+Durations are computed from events. So a run is measured only if this node has seen the event of its claim.
 """
 
 import sys

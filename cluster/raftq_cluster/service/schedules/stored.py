@@ -77,7 +77,8 @@ class StoredSchedule(
     def _moved_previous_ms(self) -> int:
         """Return the previous run's time, corrected for this node's time zone data; -1 if no correction is needed.
 
-        The node that computed that time may have had different data. Without the correction, the run could repeat.
+        The node that computed that time may have had different data. The same local time can then be a later instant on
+        this node. Without the correction, this node would take that instant for a new run.
         """
         if self.previous_due is None:
             return -1

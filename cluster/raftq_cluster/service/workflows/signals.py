@@ -127,8 +127,8 @@ class _Sender:
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
         self._digest = self.event.digest()
-        # The end position of the workflow's inbox when it was first read. The signal lies before this position, so it
-        # has left the inbox once the inbox's start reaches it.
+        # The end position of the workflow's inbox at the first read. The signal lies before this position. So once the
+        # inbox starts at or after this position, the signal has left the inbox.
         self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:

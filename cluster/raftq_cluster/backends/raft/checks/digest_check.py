@@ -142,7 +142,7 @@ class DigestCheck:
         )
 
     def _request_digest(self, peer: str, index: int) -> bool:
-        """Request a member's digest unless it is already known. Return False if the request cannot be sent."""
+        """Request a member's digest if it is missing. Return whether it is already known or the request was sent."""
         is_known = peer in self._comparison_at(index).digests
         return is_known or self._engine.send(peer, StateDigestRequest(index))
 

@@ -140,8 +140,8 @@ class HashCheck:
         if message.entry <= self._applier.index:
             self._compare(peer, message)
         else:
-            # We have not applied that entry yet, so compare later. Do not replace a hash that is already pending: if
-            # this node lags, it would then never reach the index of the pending hash.
+            # We have not applied that entry yet, so compare later. Keep the peer's oldest pending hash. If each newer
+            # hash replaced it, a lagging node would never reach the pending index, and so never compare.
             self._pending_hashes.setdefault(peer, message)
 
     def _compare(self, peer: str, message: AppliedHash) -> None:

@@ -1,8 +1,8 @@
 """Execute an operator's commands that change the members, the leader or the log format.
 
 To add a node, this node contacts the new node at its address, asks the leader to add it, and then notifies the new
-node. An operator can repeat an interrupted command. If a replace had removed the old node already, the retry fails
-with ``member_not_found``.
+node. An operator can repeat an interrupted command. If an interrupted ``replace`` command has already removed the old
+node, repeating it fails with ``member_not_found``.
 """
 
 import asyncio

@@ -37,7 +37,10 @@ def _ignore_miss(_index: int) -> None:
 
 
 class MemoryLog:
-    """The log entries after ``base_index``, the last compacted one. Other indexes raise ``IndexError``."""
+    """The log entries that follow the last compacted entry, whose index is ``base_index``.
+
+    Accessing an entry outside of the log raises ``IndexError``.
+    """
 
     __slots__ = (
         "_entries",

@@ -5,7 +5,13 @@
 The file has two slots with a CRC each. They are written alternately, so that a torn write leaves the older slot intact.
 If neither slot is readable, the node starts without positions.
 
-    slot, 8 KiB:  RAFTQWT1 | sequence 8 | length 4 | CRC of the other fields 4 | {data_dir_id: (term, index)}
+Each slot has 8 KiB, and holds these fields:
+
+    8 bytes    the magic string "RAFTQWT1"
+    8 bytes    a sequence number, which shows which slot is newer
+    4 bytes    the length of the body
+    4 bytes    the CRC of all other fields
+    the body   a MessagePack map from the id of a member's data directory to its (term, index)
 """
 
 import logging

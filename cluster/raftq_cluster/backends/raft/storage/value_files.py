@@ -4,7 +4,13 @@ A file is written once and synced, with its directory, before any task refers to
 recovery: each reference (``Stored``) has the location and the CRC of its value. The task ids in a file are used only to
 compact it, by moving its remaining live values elsewhere.
 
-    record   id length 2 | value length 4 | CRC of the id 4 | id | value          any number
+A file is a sequence of records, each with these fields:
+
+    2 bytes    the length of the id
+    4 bytes    the length of the value
+    4 bytes    the CRC of the id
+    variable   the id
+    variable   the value
 """
 
 from collections import deque

@@ -1,8 +1,8 @@
 """Read what is left of a log that ``wal_recovery`` refuses, for an offline export. This module only reads.
 
 The checksum of a record does not depend on earlier records, so the records after a damaged one can be found again.
-Damage before the snapshot's last entry therefore loses nothing. With later damage, the salvaged log ends where the
-damage begins.
+Damage before the snapshot's last entry loses nothing, because the snapshot covers the damaged entries. With later
+damage, the salvaged log ends where the damage begins.
 """
 
 from collections.abc import Iterator
