@@ -23,9 +23,9 @@ class CallHistory:
     """Distinguishes an outage from poison tasks, by the outcomes of one worker's batch calls for one queue.
 
     A poison task makes each batch that contains it fail. Halving failed batches finds that task, but during an outage
-    it would split the whole backlog into single tasks. So the number of halvings has a budget, which a successful call
-    resets. If the successful call was itself a reduced batch, it adds to the budget instead, because more poison tasks
-    may remain.
+    it would split the whole backlog into single tasks. So the number of halvings has a budget. A successful call of a
+    normal batch resets the budget. A successful call of a batch that was already split adds to the budget, because more
+    poison tasks may remain.
     """
 
     def __init__(self) -> None:

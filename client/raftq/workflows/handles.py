@@ -42,7 +42,8 @@ V = TypeVar("V")
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
-# A sender's ``wait=0`` is raised to this, because the node reports a signal's state only if the request waits.
+# The wait that is sent if the caller passes ``wait=0``. It is above 0, because the node reports whether a signal was
+# received only to a request that waits.
 _MIN_WAIT_S: Final = 0.001
 
 

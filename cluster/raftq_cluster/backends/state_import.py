@@ -1,4 +1,4 @@
-"""Import an exported state by submitting operations.
+"""Load an exported state, such as a backup file, into the cluster by submitting it as a series of operations.
 
 The state is sent in numbered parts. A part is retried until it is applied, even across a leader change, and the state
 machine applies each number only once. Then the node computes the digest of its state. The import is completed only if
@@ -25,8 +25,8 @@ from raftq_cluster.core.outcomes import Imported, NotDone, Outcome, Refused
 from raftq_cluster.core.snapshots.export import ExportDigest
 from raftq_cluster.core.snapshots.snapshot import Record
 
-# The most parts of an import that are submitted but not applied yet. The limit is low because they can all end up in
-# one log entry. Four parts take up to about 20 ms to apply.
+# The most parts of an import that may wait to be applied. They can all end up in one log entry, which blocks the node
+# while it is applied, so the limit is low. Four parts take up to about 20 ms.
 MAX_IN_FLIGHT: Final = 4
 RETRY_TIMEOUT_S: Final = 30.0  # how long a step is retried; enough for several elections
 _RETRY_DELAY_S: Final = 0.05

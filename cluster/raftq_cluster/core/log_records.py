@@ -1,10 +1,11 @@
 """Encode and decode the records of a task's logs (``tables/task_logs``). Pure.
 
-A record has this layout, where the numbers are sizes in bytes:
+A record has a header and a body. The header has the record's type (1 byte), its log time (8 bytes), and the length of
+the body (4 bytes). The body depends on the type:
 
-    record    type 1 | log time 8 | length of the body 4 | body
-    body      for the type ``ENTRY``: value
-              for other types: five string lengths, 4 each | name | id | sender | reason code | text | value
+- The body of a journal entry (``ENTRY``) is just the value.
+- Any other body has five strings, followed by the value. The strings are the name, id, sender, reason code and text.
+  Their five lengths (4 bytes each) come first.
 
 Numbers are little-endian, and strings are UTF-8. This format is part of snapshots and exports.
 """
@@ -53,10 +54,14 @@ class LogRecord(NamedTuple):
 
     ``at`` is the log time at which it was appended. ``value`` is JSON, or b"" if there is no value.
 
-    The string fields depend on ``type``. A journal entry uses none. A signal uses ``name``, ``id`` and ``sender``;
-    ``text`` is the person for whom it was sent, and ``reason_code`` says whether the sender is an access token. A
-    cancellation has its ``sender``, and the reason as ``text``. The outcome of a child has the child's ``id`` and
-    ``reason_code``, and its error as ``text``. A record of a stream has its step as ``name``.
+    The string fields depend on ``type``:
+
+    - A journal entry uses none of them.
+    - A signal uses ``name``, ``id`` and ``sender``. ``text`` is the person for whom it was sent, and ``reason_code``
+      says whether the sender is an access token.
+    - A cancellation has its ``sender``, and the reason in ``text``.
+    - The outcome of a child task has the child's ``id`` and ``reason_code``, and its error in ``text``.
+    - A stream record has the name of its step in ``name``.
     """
 
     type: str

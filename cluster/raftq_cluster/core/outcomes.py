@@ -33,9 +33,9 @@ DOC_CHANGE: Final = "doc_change"
 DOC_DELETE: Final = "doc_delete"
 DOC_DEPEND: Final = "doc_depend"
 DOC_LEASE: Final = "doc_lease"
-# One of the doc sets that a ``ClaimDocs`` operation claims.
+# The failed part is one of the doc sets that a ``ClaimDocs`` operation tried to claim.
 DOC_CLAIM: Final = "doc_claim"
-# The task whose lease a ``ClaimDocs`` operation wants the docs to share.
+# The failed part is the task that a ``ClaimDocs`` operation names, whose lease the docs were to share.
 TASK: Final = "task"
 
 # The values of ``FailedPart.reason`` and ``FailedDoc.reason``.
@@ -47,7 +47,7 @@ CLAIMED: Final = "claimed"
 POSITION: Final = "position"
 # An append was refused, because the task was cancelled before it had a journal.
 CANCELLED: Final = "cancelled"
-# The task's inbox has changed since the caller read it, so its end is not at ``ChangeOptions.seen``.
+# The task's inbox has changed since the caller read it. (``ChangeOptions.seen`` says how far the caller has read.)
 UNREAD_MESSAGES: Final = "unread_messages"
 
 # The value of ``Refused.code`` when a storage limit is reached.
@@ -111,7 +111,7 @@ class TaskRow(NamedTuple):
         return self._replace(value=value, optional=optional)
 
     def without_value(self) -> "TaskRow":
-        """Return the row for a caller that does not need the value, so that the backend loads nothing."""
+        """Return the row for a caller that ignores the value. The backend then need not load the value from disk."""
         return self.without_large_values(0)
 
     def stored(self) -> tuple[Any, ...]:
@@ -403,7 +403,7 @@ class QueueStats(NamedTuple):
     # The count that ``max_running`` limits: claimed tasks or batches, plus started workflows. None means that it equals
     # ``claimed``.
     running: int | None = None
-    # How many of the ready tasks are workflows that have run before and wait to continue; None instead of 0.
+    # How many of the ready tasks are workflows that have run before and wait to continue. None if there are none.
     woken: int | None = None
     # How many of the ``delayed`` tasks are suspended workflows, which a message can wake.
     suspended: int = 0

@@ -57,13 +57,14 @@ ANY_SIZE: Final = 2**32  # a ``max_value_bytes`` that no value exceeds
 
 
 class Tasks(NamedTuple):
-    """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
+    """The tasks of a queue, or the tasks with the given ids. Result: ``list[TaskRow]``.
 
-    With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
-    lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result has the tasks that use this
-    key of ``queue`` (``TaskKeys.uses``), in whichever queue they are now. ``schedule`` is the key of a schedule of
-    ``queue``, and selects the tasks that this schedule has created there, oldest first. If ``queue`` is "", it selects
-    the tasks of all schedules. Result: ``list[TaskRow]``.
+    - ``ids`` selects these tasks, in this order. ``queue`` may then be "" for any queue.
+    - ``claimant`` selects the tasks that this client holds under a live lease.
+    - ``state`` filters as in ``Task.is_in_state``.
+    - ``key`` selects the tasks that use this key of ``queue`` (``TaskKeys.uses``), even if they have left that queue.
+    - ``schedule`` selects the tasks that the schedule with this key has created in ``queue``, oldest first. If
+      ``queue`` is "", it selects the tasks of all schedules.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """
@@ -98,7 +99,7 @@ class Logs(NamedTuple):
 
 
 class Statuses(NamedTuple):
-    """The statuses of the tasks ``ids`` in ``queue``. Omits a task without a status, unless it is being cancelled.
+    """The statuses of the tasks ``ids`` in ``queue``. A task is listed if it has a status or is being cancelled.
 
     Result: ``list[StatusRow]``.
     """
@@ -114,10 +115,12 @@ class WorkflowFunctions(NamedTuple):
 class Workflows(NamedTuple):
     """One page of the workflows of ``functions``: those whose ``(created, id)`` is less than the cursor ``before``.
 
-    An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, a workflow matches only if it is not
-    ready, may be waiting for a signal, and has these bytes in its status. Result: ``list[tuple[TaskRow, StatusRow]]``,
-    up to ``limit`` tasks with their statuses, the newest first. The list ends early once its values and statuses total
-    ``max_bytes``. Values above ``max_value_bytes`` may stay on disk, and do not count toward that total.
+    An empty filter matches all workflows. ``state`` is a ``JobState``. ``status_part`` searches among the workflows
+    that may be waiting for a signal, excluding ready ones: their status must contain these bytes.
+
+    Result: ``list[tuple[TaskRow, StatusRow]]``, up to ``limit`` tasks with their statuses, the newest first. The list
+    ends early once its values and statuses total ``max_bytes``. Values above ``max_value_bytes`` may stay on disk, and
+    do not count toward that total.
     """
 
     functions: tuple[str, ...]
@@ -211,10 +214,11 @@ class Failures(NamedTuple):
 class OneFailure(NamedTuple):
     """The details of one error in a queue.
 
-    An exact match of ``error`` is preferred. Without one, the most frequent error that contains the text is chosen.
+    ``error`` is the text to look for. If no error equals it, the most frequent error that contains it is chosen.
+    ``queue`` is the queue in which the tasks failed or in which they are now.
 
-    ``queue`` is the queue in which the tasks failed or in which they are now. Result: ``Failure | None``, with more
-    examples than :class:`Failures` gives, and with a sample.
+    Result: ``Failure | None``. It lists more task ids than a result of :class:`Failures`, including a sample of tasks
+    of all ages.
     """
 
     queue: str
@@ -230,7 +234,8 @@ class OneFailure(NamedTuple):
 class Collectable(NamedTuple):
     """Find up to ``limit`` tasks and docs that are due for garbage collection.
 
-    They are due once the ``gc=`` time in the name of their queue or namespace has passed; see ``raftq.wire.names``.
+    The name of a queue or namespace can contain an expiry time, ``gc=TIME``. Its contents are due after that time; see
+    ``raftq.wire.names``.
 
     ``query_number`` counts the caller's queries. If there are very many names, each query examines only a slice of
     them, and this number selects the slice. Result: :class:`Collectables`.

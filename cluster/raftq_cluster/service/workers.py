@@ -33,14 +33,14 @@ _NAMES_PER_WORKER: Final = 200
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
-# The most recent claims that are remembered for each worker. One is not enough, because a Celery worker has several
-# claims waiting at once.
+# How many of a worker's latest claims are remembered. One is not enough, because a Celery worker has several claims
+# waiting at once.
 MAX_CLAIMS: Final = 8
 # The most queue names that the list of workers may contain. It is limited because the list is sent to the other nodes
 # every second. If several workers poll the same set of queues, these names count only once.
 MAX_NAMES: Final = 5_000
-# After a running worker was dropped from the list, the node warns for this long. That worker claims again within this
-# time, which renews the warning if the list is still too long.
+# How long the node warns after it has dropped a running worker from its full list of workers. That worker will claim
+# again within this time. If the list is then still full, the warning is renewed.
 WARNING_MS: Final = 60_000
 
 
@@ -51,7 +51,8 @@ class Wait:
 
     def __init__(self, queues: tuple[str, ...], *, is_busy: bool) -> None:
         self.queues = queues
-        self.is_busy = is_busy  # a busy worker claims 0 tasks, only to show that it is alive
+        # True for a keep-alive: a claim for 0 tasks, with which a worker without a free slot shows that it is alive.
+        self.is_busy = is_busy
         self.closed_ms: int | None = None  # None while the wait is open
 
 

@@ -1,4 +1,4 @@
-"""Connect to the newest primary among the addresses of a connection string. No message contains a password."""
+"""Connect to the primary with the newest log among a connection string's hosts. Errors never show the password."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ STATEMENT_S: Final = 7.0
 _SERVER_SHARE: Final = 0.8
 # After finding a usable server, wait this long for the other addresses, because one of them may have a newer log.
 WAIT_S: Final = 5.0
-# While some address has not answered yet, the addresses that have failed are retried at this interval.
+# The pause before a failed address is tried again. Retries stop, at the latest, once all addresses have answered.
 RETRY_S: Final = 0.5
 SCHEMA: Final = "raftq"
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".

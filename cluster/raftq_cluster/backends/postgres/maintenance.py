@@ -26,7 +26,8 @@ from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Queues, Time
 
 INTERVAL_S: Final = 1.0
-# The most queues that are compared per second. With more queues, updates become less frequent, to limit CPU time.
+# The most queues per second that a node checks for changed statistics. With more queues, it updates the table
+# ``queue_stats`` less often, to limit CPU time.
 QUEUES_PER_S: Final = 20_000
 ROWS_PER_STATEMENT: Final = 2_000
 _COLUMNS: Final = (

@@ -62,7 +62,8 @@ SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, 
 FROM {schema}.member m
 WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
 """
-# Writes the limits for SQL inserts to the table ``store`` if they have changed. Returns whether ``rejected`` has rows.
+# Writes the limits for SQL inserts to the table ``store`` if they have changed. The statement also returns whether the
+# table ``rejected``, which keeps invalid SQL inserts, has any rows.
 _UPDATE_LIMITS: Final = """
 WITH published AS (
     UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2, full_prefixes = $3
@@ -237,7 +238,7 @@ class Peers:
         self._connection.close()
 
     async def raise_format(self, number: int) -> bool:
-        """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
+        """Switch the log to format ``number``, over this connection. Return whether the statement has succeeded."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
         # Keep this object out of ``self.failures``, which become node warnings. The caller already learns of a failure
         # from the result.

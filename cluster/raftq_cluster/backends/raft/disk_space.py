@@ -1,15 +1,15 @@
 """Work out how much disk space is left for new tasks on the replicas that a commit needs.
 
-Every replica stores every task, so the disk of the node that receives an insert says nothing about whether it fits.
-Each member reports its *room*: the space for new tasks above its reserve. A write needs the leader and a majority of
-the reachable voters, and the least room among these is the cluster's. Below 0, new tasks are refused, and the reserve
-remains for draining the backlog.
+Every replica stores every task, so it is not enough to check the disk of the node that receives an insert. Each member
+keeps a reserve of disk space for draining the backlog, and reports its *room*: its free space beyond that reserve. A
+write needs the leader and a majority of the voters. The cluster's room is the smallest room among those members. When
+it is negative, new tasks are refused.
 
 Reports arrive once a second, and a second of writes can exceed the reserve. So the reported room is reduced by the log
 entries that the member had not applied yet, and by the proposals in flight.
 
-The other followers may fill up. Such a follower stops taking entries while it still has space to receive a snapshot,
-and recovers from one when the backlog has shrunk (``Compactor.serve_full_follower``).
+A follower outside that majority may run out of room. It stops taking entries while it still has space to receive a
+snapshot. When the backlog has shrunk, it catches up from a snapshot (``Compactor.serve_full_follower``).
 """
 
 import sys
@@ -24,8 +24,8 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 
 # Disk bytes used per byte of log: the log byte itself, and its copy in a value file or in the next snapshot.
 GROWTH: Final = 2
-# The size of a logged insert, not counting the task's value. Each task reserves ``DRAIN_BYTES`` of disk space, so this
-# size is needed to estimate how many tasks a stretch of log contains.
+# The size of an insert in the log, not counting the task's value. It is used to estimate the number of tasks from the
+# log's size. That number matters because each task reserves ``DRAIN_BYTES`` of disk space.
 MIN_INSERT_BYTES: Final = 40
 # New tasks must leave at least this many log segments' worth of disk space free: one for the log to grow, one for a
 # snapshot, and one for the segment in use.
@@ -128,9 +128,12 @@ class DiskSpace:
     def may_append(self, size_bytes: int) -> bool:
         """Return whether this node, as a follower, takes entries of this size.
 
-        A follower refuses entries that would take its free space below ``_floor``, but only if the cluster can commit
-        without it. That requires a majority of other voters that have more space and still accept entries. The voters
-        cannot all keep refusing, because they compare the same reports once the log stops growing.
+        It always takes them if its free space stays at or above ``_floor``. Below that, it takes them only if the
+        cluster needs it to commit. It is not needed if the voters that have more space and still accept entries form a
+        majority.
+
+        If all voters refuse, the log stops growing, and they all come to see the same reports. The voters with the most
+        space then find that they are needed, and take entries again.
         """
         room_bytes = self._room_of(self._measured)
         if room_bytes - self._growth * size_bytes >= self._floor:

@@ -24,8 +24,8 @@ def moving(name: str) -> Refused:
 def admit(state: State, operation: Any) -> Any:
     """Return the operation to run, or a refusal if it names a prefix that this shard does not serve.
 
-    A claim or a renewal only loses the queues or tasks of such prefixes, and is refused if none remain. Otherwise
-    moving one prefix to another shard would stop a worker's other queues too.
+    A claim or a renewal is trimmed instead: the queues or tasks of such prefixes are removed from it, and the rest
+    runs. So a worker keeps serving its other queues while one prefix moves. If nothing is left, it is refused too.
     """
     kind = operation[KIND]
     if kind == op.RENEW:

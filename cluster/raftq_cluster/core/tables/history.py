@@ -26,11 +26,14 @@ _new: Final = tuple.__new__
 class HistoryEvent(NamedTuple):
     """The end of an attempt or of a task.
 
-    ``kind`` is one of those in ``core.events``, and ``by`` the client that caused it. ``before`` is the task before the
-    event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time of
-    the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
-    started. ``result`` and ``log`` are what the modification reported (see ``ChangeOptions``). An event that ends a
-    workflow has the beginning of its ``journal``, because the same log entry may delete the journal.
+    - ``kind`` is an event kind from ``core.events``, and ``by`` is the client that caused the event.
+    - ``before`` and ``after`` are the task before and after the event. ``after`` is None if the task was deleted or did
+      not change.
+    - ``started`` is the log time of the last claim. It is 0 if the task has no lease, or if the claim is older than the
+      snapshot from which this node started.
+    - ``result`` and ``log`` are what the modification reported (see ``ChangeOptions``).
+    - ``journal`` is the beginning of the journal of a workflow that has ended. The event carries this copy because the
+      same log entry may delete the journal.
     """
 
     kind: int
@@ -56,9 +59,8 @@ class HistoryEvents:
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
         """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
-        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. If ``claimed_at``
-        is not empty, the call is still needed to remove the task from it, because the history may have been turned off
-        while the task ran.
+        Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Both conditions are
+        needed: if the history was turned off while the task ran, the task must still be removed from ``claimed_at``.
         """
         if kind == CHANGED:
             return

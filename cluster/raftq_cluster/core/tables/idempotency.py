@@ -56,7 +56,8 @@ _new: Final = tuple.__new__
 def record_key(key: str, token: str) -> str:
     """Return the storage key for an access token's idempotency key.
 
-    The ``UNLIMITED`` marker is removed from the token's name, so that the key survives a change of permissions.
+    The name of a token with all permissions has the prefix ``UNLIMITED``. That prefix is left out, so the storage key
+    stays the same if the token's permissions change.
     """
     return f"{key} {token.removeprefix(UNLIMITED)}" if token else key
 
@@ -89,7 +90,8 @@ class Block:
     __slots__ = ("epoch", "records")
 
     def __init__(self, epoch: int) -> None:
-        # Snapshots with a higher number than this need a copy of the block before it changes; see ``copy_on_write``.
+        # Tells which snapshots have yet to save this block: those whose number is above ``epoch``. The block must be
+        # copied for them before it changes; see ``copy_on_write``.
         self.epoch = epoch
         self.records: dict[str, IdempotencyRecord] = {}
 
@@ -140,7 +142,8 @@ class IdempotencyTable:
         if header.ceilings and (refused := self._over_share(operation, header)):
             return refused
         if self.size_bytes < MAX_KEY_BYTES // 2:
-            return None  # no limit or quota below applies to a table that is less than half full
+            # The remaining checks matter only once the table is half full.
+            return None
         if is_new_work(operation):
             max_bytes, quota = MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
@@ -202,7 +205,10 @@ class IdempotencyTable:
             self.bytes_by_token[token] = self.bytes_by_token.get(token, 0) + record.size_bytes
 
     def mark_replayed(self, key: str) -> None:
-        """Record that a claim was retried, so that ``leases.withdraw`` does not release its tasks as abandoned."""
+        """Record that a client has retried a claim, and so has received its tasks.
+
+        ``leases.withdraw`` releases the tasks of a claim whose client has disconnected, but skips a retried claim.
+        """
         block = self._block_of[key]
         save_before_change(self.copies, block)
         block.records[key] = block.records[key]._replace(outcome_kind=REPLAYED_CLAIM)

@@ -21,7 +21,7 @@ DROPPING: Final = "dropping"  # this shard deletes its copy
 GONE: Final = "gone"
 PHASES: Final = (OWNED, FENCED, RELEASED, RECEIVING, RECEIVED, DROPPING, GONE)
 
-# The most moved prefixes that a shard can record. There is a limit because shards send each other the whole table.
+# How many prefixes a shard can record as moved. The table must stay small, because shards send each other all of it.
 MAX_PREFIXES: Final = 1_000
 LEASE_STEP_MS: Final = 1_000  # a lease that ends during a move is extended by this much at a time
 
@@ -36,8 +36,8 @@ class PrefixRow(NamedTuple):
     """One shard's view of a prefix. If shards disagree, the row with the highest epoch is current."""
 
     prefix: str
-    # The epoch is raised when a move starts, and again when the move is committed or cancelled. So it is odd during the
-    # copy.
+    # The epoch is raised when a move starts, and again when the move is committed or cancelled. So an odd epoch means
+    # that the prefix is being copied.
     epoch: int
     phase: str
     owner: str  # the shard that owns the prefix in this epoch
@@ -51,7 +51,7 @@ class PrefixRow(NamedTuple):
     failure: str = ""  # why the last move was cancelled
 
     def opened(self, epoch: int, owner: str, now_ms: int) -> "PrefixRow":
-        """Return the row for a shard that serves the prefix from now on.
+        """Return the row with which a shard starts to serve the prefix at ``now_ms``, when a move has ended.
 
         The row gives existing leases a grace period, because they could not be renewed during the move.
         """

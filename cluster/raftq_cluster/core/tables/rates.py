@@ -38,10 +38,10 @@ class Rate(NamedTuple):
         return (now_ms * 1_000 - empty_at_us) // self.spacing_us <= (self.capacity + 1) // 2
 
     def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether the bucket is more than half full.
+        """Return whether the bucket is more than half full, and more than 1.1 tokens have accrued.
 
-        More than 1.1 tokens must also have accrued. A claim always arrives a little after its token, so a bucket that
-        holds only one token would otherwise always look underused.
+        The second condition is for buckets with a capacity of 1. A claim always comes a little after its token is
+        generated, so such a bucket is briefly full even if every token gets used.
         """
         return 10 * (now_ms * 1_000 - empty_at_us) > max(5 * self.capacity, 11) * self.spacing_us
 

@@ -365,7 +365,8 @@ def _schemas_of(*types: type) -> Json:
         # ``job_header`` is declared as raw JSON, for which msgspec generates no type. So add the type here.
         if name in ("Insert", "Change"):
             schema["properties"]["job_header"]["type"] = "object"
-        # Exactly one of the id and the key must be given. With the two required fields, that makes three properties.
+        # ``DocDepend`` has two required fields, plus either an id or a key. Demanding exactly three properties enforces
+        # that choice.
         if name == "DocDepend":
             schema |= {"minProperties": 3, "maxProperties": 3}
     return dict(schemas)

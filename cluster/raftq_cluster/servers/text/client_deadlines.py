@@ -45,9 +45,9 @@ class ClientDeadlines:
 
     def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
         """Record how much of an incomplete request has arrived. Extend its deadline unless the client has stalled."""
-        # A request below ``COUNTED_BYTES`` never times out, because it does not count against the node's memory quota.
+        # Only large requests can time out, because only they count against the node's memory quota.
         is_large = incomplete_bytes >= COUNTED_BYTES
-        # A request does not count as stalled while the node has paused reading, because the client is not to blame.
+        # The client can stall only if the node is reading. If the node has paused, the delay is the node's fault.
         has_stalled = is_large and is_reading and incomplete_bytes == self._incomplete_bytes
         if not has_stalled:
             self._request_deadline_s = now_s + self._timeouts.unsent_s

@@ -33,8 +33,8 @@ class Outcomes:
     def __init__(self, ended_at: int) -> None:
         self.ended_at = ended_at
         self.tried_at = 0
-        # The counts of the latest minutes in which a task ended or expired. Idle minutes are not stored, so that even a
-        # job that runs only hourly can reach ``MIN_EXPIRED``.
+        # Counts for each of the latest minutes in which a task ended or expired. Idle minutes are skipped, so the list
+        # can span hours. That lets even an hourly job collect the ``MIN_EXPIRED`` expiries needed for a report.
         self._minutes: list[_Minute] = []
 
     def add(self, at: int, tally: QueueTally) -> None:

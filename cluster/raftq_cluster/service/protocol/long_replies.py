@@ -120,7 +120,7 @@ def drain_chunks(chunks: list[bytes], unread: Reservation) -> Iterator[bytes]:
 def _long_list_field(reply: Reply) -> str:
     """Return the name of the reply's first field that is a list of two or more items; "" if there is none.
 
-    The caller encodes that list in chunks. Two items are enough to need that, because each can be large.
+    The caller encodes that list in chunks. That is worthwhile even for two items, because each item can be large.
     """
     for name in reply.__struct_fields__:
         value = getattr(reply, name)

@@ -1,16 +1,15 @@
 """Decide what happens to a schedule and its open runs when the schedule is due or is triggered. Pure.
 
-A run is *open* until it has ended or failed. The table shows what happens to each open run. If the schedule allows its
-runs to overlap, the table applies only to the latest run.
+A run is *open* until it has ended or failed. An open run decides whether a new run is enqueued. (If the schedule allows
+its runs to overlap, only the latest run is considered.)
 
-    if a run                                    then                       a new run is enqueued
-    is running, or is a workflow in progress    nothing happens to it      only with overlap
-    has old arguments, options or headers       it is cancelled            yes
-    waits for a retry                           it is retried now          no
-    waits for a worker                          its ``expires`` restarts   no
-    is snoozed or incompatible                  nothing happens to it      no
+- If the run is running, or is a workflow in progress, it continues. A new run is enqueued only if overlap is allowed.
+- If the run has outdated arguments, options or headers, it is cancelled, and a new run is enqueued.
+- If the run waits for a retry, it is retried now, in place of a new run.
+- If the run waits for a worker, its expiry timer restarts. No new run is enqueued.
+- If the run is snoozed or waits for compatible code, it keeps waiting. No new run is enqueued.
 
-So a schedule without workers has one waiting run, which stands for all that were missed.
+So a schedule without workers builds up no backlog: it has just one waiting run.
 """
 
 from collections.abc import Sequence
@@ -63,8 +62,8 @@ def advance(
     It stores the schedule's next due time. It also inserts a new run with the id ``run_id``, unless one of the
     unfinished ``runs`` prevents that, or the new run would already have expired.
     """
-    # Check that the schedule may enqueue into its target queue. It may come from an imported backup, whose schedules
-    # are not validated.
+    # Check that the schedule may enqueue into its target queue. A schedule that was imported from a backup has not been
+    # validated yet.
     _check_target(task, schedule)
     document = wire.ModifyRequest()
     now_ms = task.modified
@@ -149,7 +148,7 @@ def _gives_way(
     # Treat an outdated workflow that has started as in progress, so that it is not cancelled below. Cancelling it would
     # undo its completed steps.
     is_in_progress = is_workflow and run.claims > 0 and (is_outdated or not run.err)
-    # Treat "cancelled" like "running": a cancelled run appears here only while its worker still holds it.
+    # Treat "cancelled" like "running": a run that is cancelled but has not ended is still held by its worker.
     if is_in_progress or run.state in ("running", "cancelled"):
         return schedule.overlap
     change = wire.Change(id=run.id, version=run.version)

@@ -113,8 +113,8 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
 async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
     """Return a service with which to read the history of ``path``.
 
-    The history checks only a service's fixed permissions, and never asks the policy agent. So call ``allows`` here,
-    which does ask the agent, and return a service that has the allowed permissions.
+    A client can get permissions from an external policy agent, but the history never asks that agent. So ask it here,
+    through ``allows``, and add the permissions that it grants to the returned service.
     """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client

@@ -67,7 +67,7 @@ class PeerDiscovery:
         # Hints are member addresses from sources other than the log, by node id.
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}
         self._uses_hints = False  # whether hints override the log's addresses
-        # The member lists that searches have found. Each is used only while it is newer than the last list in the log.
+        # The member lists that searches have found. Each is ignored once this node's log has a list at least as new.
         self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
         """The newest committed list that a member has reported; at first, the list with which this node started."""
         self.uncommitted_members = NO_CONFIGURATION
@@ -150,7 +150,10 @@ class PeerDiscovery:
         return None
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
-        """Remember the addresses in a member list that is newer than the log's. Keep the list if committed."""
+        """Remember the addresses in ``listed``, a member list that is newer than the one in this node's log.
+
+        If it is the newest committed list seen so far, also store it as ``committed_list``.
+        """
         if is_committed and listed.log_index > self.committed_list.log_index:
             self.committed_list = listed
             self._on_peers_changed()

@@ -3,9 +3,11 @@
 Each message is a MessagePack map with a version and a kind. Unknown fields are ignored, so that a later version can add
 some. The handshake identifies the sender (``transport.api.PeerIdentity``). Members use ``rpc`` among themselves.
 
-    IdentifyRequest   which node are you?              -> UnformedNode | FormedNode
-    JoinRequest       make me a member                 -> JoinAccepted | RedirectToLeader | RetryLater | JoinRefused
-    AdmitNotice       you have been made a member      -> AdmitAccepted | JoinRefused
+    Request           Meaning                        Possible replies
+    ---------------   ----------------------------   -------------------------------------------------------
+    IdentifyRequest   Which node are you?            UnformedNode, FormedNode
+    JoinRequest       Make me a member.              JoinAccepted, RedirectToLeader, RetryLater, JoinRefused
+    AdmitNotice       You have been made a member.   AdmitAccepted, JoinRefused
 """
 
 from typing import Final, TypeAlias, TypeVar

@@ -1,4 +1,4 @@
-"""Produce the byte stream that sends a follower a snapshot together with the values that it references on disk.
+"""Produce the byte stream that sends a snapshot to a follower, including the task values stored in separate files.
 
 The stream is the snapshot file, with each chunk followed by the values that it references, in order. ``incoming`` is
 the receiving side. The file and the values are read in the background, a little ahead of the sender.
@@ -107,7 +107,7 @@ class OutgoingSnapshot:
                 self._file.close()
 
     async def _step(self) -> bool:
-        """Do one step of filling the buffer with the bytes to send. Return False if a task's value cannot be read."""
+        """Do one step of filling the send buffer. Return True on success, and False if a task's value is unreadable."""
         pieces = self._pieces
         # The follower has asked for earlier bytes again, so reread the file from its start.
         if self._position > self._end:

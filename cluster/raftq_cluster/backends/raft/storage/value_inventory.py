@@ -70,7 +70,8 @@ class ValueInventory:
         self._added_at: dict[int, int] = {}
         # File number -> the value of ``_clock`` when the file was found to be unused.
         self._garbage_since: dict[int, int] = {}
-        # The ``_clock`` interval of each hold, as start -> end. Files in use during it are not deleted.
+        # The holds that readers have taken, each as a start and an end value of ``_clock``. A hold prevents the
+        # deletion of every file that was in use between the two.
         self._holds: dict[int, int] = {}
 
     def add(self, number: int, size: int) -> None:
@@ -145,7 +146,7 @@ class ValueInventory:
             self._always_sparse = set()
 
     def note_emptied(self, number: int) -> None:
-        """Record that no task refers to a file any more, so that the next snapshot frees all of it."""
+        """Record that no task refers to a file any more. Its whole size then counts in ``reclaimable_bytes``."""
         self._total_unused_bytes -= self._unused_bytes.pop(number, 0)
 
     def clearable(self, index: int) -> list[int]:

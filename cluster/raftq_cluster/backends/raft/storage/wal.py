@@ -192,7 +192,7 @@ class WriteAheadLog:
         self._unsynced_numbers.clear()
 
     def begin_segment(self) -> int:
-        """Continue in a new segment, so that the current one can become obsolete. Return the new one's number."""
+        """Start a new segment file, and return its number. The previous segment can then be compacted away."""
         self._writer.roll(0)
         return self._writer.end.segment
 
@@ -337,7 +337,7 @@ class WriteAheadLog:
 
     @property
     def commit_index(self) -> int:
-        """The commit index to store with the next write. Right after ``open``, the last one found on disk."""
+        """The commit index to store with the next write. ``open`` sets it to the last commit index found on disk."""
         return self._writer.commit_index
 
     def note_committed(self, index: int) -> None:

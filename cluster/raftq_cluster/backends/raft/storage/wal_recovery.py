@@ -190,9 +190,11 @@ def _read_header(data: bytes, seed: int, path: Path) -> SegmentHeader | None:
 def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[SegmentScan]]:
     """Return the number of the log's oldest segment (its floor), and the segments from there on.
 
-    ``floors`` has the candidates, from all MARK records. Choose the highest candidate whose own run of segments
-    contains a MARK that names it. A MARK beyond that run was never synced, so no segment was deleted because of it. If
-    no candidate qualifies, take the highest; ``_check_nothing_lost`` then decides whether data is missing.
+    Each MARK record names a floor, and ``floors`` has all of these candidates. Try the highest first: read the segments
+    from there up to the first gap or damage, and accept the candidate if a MARK in them names it. A MARK beyond the gap
+    or damage does not count: it was never synced, so no segment was deleted because of it.
+
+    If no candidate is accepted, take the highest. ``_check_nothing_lost`` then decides whether data is missing.
     """
     for floor in sorted(floors, reverse=True):
         kept = _consecutive_segments(scans, floor)
@@ -272,7 +274,7 @@ def _replay(scan: SegmentScan, contents: SegmentedLog) -> None:
 
 
 def _replay_end(contents: SegmentedLog, record: Record) -> bool:
-    """Truncate the log after the entry that an END record names. Return False if the log does not match the record."""
+    """Truncate the log after the entry that an END record names. Return whether the log now ends with that entry."""
     log = contents.log
     if record.index > log.last_index:
         return False
