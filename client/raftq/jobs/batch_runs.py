@@ -1,7 +1,8 @@
 """The handler with which a worker runs a batch job function: one call for the jobs of a batch.
 
-Each job goes through the stages of :mod:`raftq.jobs.runs` by itself, and an error in them is the outcome of that job
-alone. Only the middlewares and the function are shared. :mod:`raftq.worker.batches` describes the worker's side.
+The middlewares and the function run once for the whole batch. All other stages of :mod:`raftq.jobs.runs`, such as
+decoding the argument, run separately for each job, so an error there affects only that job. :mod:`raftq.worker.batches`
+describes the worker's side.
 """
 
 import asyncio

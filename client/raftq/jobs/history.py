@@ -38,10 +38,11 @@ def result_for_history(result: object) -> dict[str, object]:
 async def write_retention(
     client: AsyncClient, rows: Iterable[Settings], queue: str, history_ms: int
 ) -> bool:
-    """Make sure that no queue setting in ``rows`` overrides the function's ``history=`` with another retention.
+    """Make the retention from a function's ``history=`` option, ``history_ms``, apply to its queue.
 
-    If a setting does, store ``history_ms`` as the queue's own setting, which needs the permission ``admin``. If the
-    node refuses, log a warning and return False, because the worker must run its jobs anyway.
+    If the settings in ``rows`` give the queue a different retention, override them with a setting for this queue. That
+    needs the permission ``admin``. If the node refuses, log a warning and return False, because the worker must run its
+    jobs anyway.
     """
     try:
         if _retention_ms(rows, queue) not in (None, history_ms):

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 class ChildCounts:
     """Counts a workflow's children.
 
-    The counts of ended children are reset whenever no child is unfinished or waiting to start. ``unfinished()`` yields
-    the unfinished children.
+    The counts restart at 0 whenever all children have ended and ``flow.map`` has no more to start. ``unfinished()``
+    yields the unfinished children.
     """
 
     def __init__(self, unfinished: Callable[[], Iterator[object]]) -> None:
@@ -35,7 +35,7 @@ class ChildCounts:
         return self.maps
 
     def end_map(self, unstarted: int) -> None:
-        """Stop counting the items for which an ended ``flow.map`` has not started a child."""
+        """Record that a ``flow.map`` has ended, and remove its ``unstarted`` items from the count of children."""
         self.unstarted -= unstarted
         self._reset_if_idle()
 

@@ -92,8 +92,8 @@ async def key_takeover(
 async def cancel(client: AsyncClient, command: Command) -> None:
     """Cancel a child task.
 
-    A child with an undo is cancelled only if it has not started. In either case, the workflow keeps waiting until the
-    child's outcome arrives in its inbox.
+    If the child has an ``undo`` (a compensation) and has already started, it is left to finish. Whether or not the
+    child is cancelled, the workflow keeps waiting until the child's outcome arrives in its inbox.
     """
     call: ChildCall = command.action
     child = call.function.job(id=command.row.child)
@@ -114,9 +114,10 @@ async def _cancel_unclaimed(client: AsyncClient, id_: str) -> None:
 def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire.Event:
     """Convert a child's outcome from the inbox to a journal event. The outcome's value is untrusted.
 
-    A result from an external program is checked against its type hint here, and a mismatch fails the child. A result
-    from the app's own workers is not, because they have already checked it. If such a result cannot be decoded later,
-    those workers run another release, so the workflow waits for compatible code instead of failing.
+    Only a result from an external program is checked against its type hint here, and a mismatch fails the child.
+
+    The app's own workers check their results before they store them. So if the workflow later cannot decode such a
+    result, the child ran on another release of the app, and the workflow waits for compatible code.
     """
     number = command.number
     function: JobDefinition = command.action.function

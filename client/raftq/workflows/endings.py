@@ -44,8 +44,8 @@ DEADLOCKED: Final = (
     " but for something else, such as a lock that other workflows share"
 )
 TIMED_OUT: Final = "it has reached its timeout"
-# Limits on the journal of a failed child workflow that can still be resumed. Resuming copies the whole journal, in the
-# same request that appends an entry for the parent workflow.
+# A failed child workflow can be resumed only if its journal is below these limits. Resuming copies the whole journal,
+# and the copy must fit into one request, together with a journal entry of the parent.
 MAX_RESUMED_ENTRIES: Final = 900
 MAX_RESUMED_BYTES: Final = 2**20
 _FINAL_CHILD: Final = (
@@ -136,8 +136,8 @@ class Endings:
         task = self._task
         advice = self._advice_for_mismatch(error, machine)
         problem = self._problem("code_changed", str(error), now_ms)
-        # The mismatch cannot be older than the last journal entry, whose worker had matching code. That worker may have
-        # left an older problem in the status, so move the start time forward.
+        # ``problem.since`` may be left over from an earlier mismatch. The worker that wrote the last journal entry had
+        # matching code, so the current mismatch began no earlier than that entry.
         problem.since = max(problem.since, machine.entries[-1].time if machine.entries else 0)
         if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
             err = truncate(
@@ -155,8 +155,8 @@ class Endings:
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
-            # Keep the count of expired leases. It may be the only evidence that the task has already run as a plain
-            # job, and so must not start again as a workflow.
+            # A task that has already run as a plain job must not start again as a workflow. ``is_started_job`` may know
+            # that only from the count of expired leases, so keep this release from resetting the count.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )

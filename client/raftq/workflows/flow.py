@@ -314,8 +314,8 @@ class AsyncFlow(BaseFlow):
         check_replier: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(machine, workflow, options)
-        # Checks that only the body replies to an update. A ``def`` body runs in its own thread, so it passes a check
-        # that replaces ``_check_caller``.
+        # Raises an error if code outside the workflow's body replies to an update. None selects ``_check_caller``. A
+        # non-async workflow needs a different check, because its body runs in a separate thread.
         self._check_replier = check_replier
 
     @overload
@@ -641,8 +641,8 @@ class AsyncFlow(BaseFlow):
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
             machine.receiving_tasks[task] = received
-            # Backdate this task's end to the signal's arrival. If the body asks which of several futures ended first,
-            # the arrival then decides.
+            # Record this asyncio task as having ended when the signal arrived. That time is used if the workflow
+            # asks which of several futures completed first.
             task.ended_in = received.arrival
         signal = next(signal for signal in signals if signal.name == received.signal.name)
         value = received.value

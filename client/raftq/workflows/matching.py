@@ -36,8 +36,7 @@ def is_optional(row: Row) -> bool:
 def command_for(row: Row, pending: Iterable[C]) -> C | None:
     """Return the first pending command that equals the recorded ``row``.
 
-    If none does, return the first whose arguments differ only by added or removed fields. If there is none either,
-    return None.
+    Fall back to the first command whose arguments differ only by added or removed fields, and then to None.
     """
     similar = None
     for command in pending:

@@ -92,10 +92,11 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
 
 
 def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list[wire.Event]:
-    """Return events that retry the failing steps now, if an operator has requested that since the status ``last``.
+    """Return journal events that retry the failing steps at once, if an operator has asked for that.
 
-    The request shows in the task: rescheduling clears ``task.err``, and a requeue also resets ``task.attempt``. No
-    events are returned if no step is still due at the retry time in ``last``, because that retry has then already run.
+    An operator asks by rescheduling the task, which clears ``task.err``, or by requeuing it, which also resets
+    ``task.attempt``. ``last`` is the previously stored status. The request counts only if a step is still waiting for
+    the retry that ``last`` announced.
     """
     steps = failing_steps(machine)
     if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):

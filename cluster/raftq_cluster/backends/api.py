@@ -3,8 +3,8 @@
 The service changes the store by submitting operations. The backend writes them to a log, applies them to the state
 machine, and passes one outcome per operation to a callback, the sink. Queries go through ``read``.
 
-A claim that finds no task can wait at the backend. The backend may then put the claim into the entry that inserts a
-task for it, which saves a second entry: a direct handoff.
+A claim that finds no task can wait at the backend. When a task for that claim is inserted, the backend may put the
+insert and the claim into one log entry instead of two. This is called a *direct handoff*.
 
 ``Backend`` is at the end of the module, after the types that it uses. Call all its methods from one event loop thread.
 """
@@ -49,9 +49,8 @@ MAX_LISTING_BYTES: Final = 64 << 20  # the most bytes of values that one query l
 class TaskPage(NamedTuple):
     """A query for one page of a queue's tasks, or of the tasks that wait for a task. Result: :class:`TaskRows`.
 
-    A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page, with one
-    exception. If a task gets a new dependency meanwhile, that task and its dependents move to the end of the listing
-    order.
+    A task that matches the query during the whole listing normally appears on exactly one page. The exception is a task
+    that gets a new dependency during the listing: that task and its dependents move to the end of the order.
     """
 
     # The tasks to list. ``query.ids`` must be empty, and ``query.queue`` may be "" if ``after`` is set.
@@ -171,9 +170,8 @@ class MemberStatus(NamedTuple):
     # "split" (no majority of the members agrees on the time).
     clock: str = "unknown"
     clock_offset_ms: int | None = None  # offset from the median of the voters' clocks
-    # Members compare hashes of the entries that they have applied. This is the log index up to which the member is
-    # known to match this node; 0 if unknown. In this node's own row, it is the index up to which another member
-    # matches.
+    # The log index up to which this member's hash of the applied entries is known to match this node's; 0 if unknown.
+    # If the member is this node itself, the comparison is with another member.
     verified: int = 0
     workers: Sequence[WorkerStatus] = ()  # the workers that the member last reported
     up_ms: int | None = None  # uptime; None if unknown
@@ -244,8 +242,8 @@ class Status:
     # The time that a majority of the nodes needs for a disk sync. It is 0 unless syncs are unusually slow.
     slow_sync_ms: int = 0
     outage: str = ""  # why this node cannot serve (see ``readiness``); "" if it can
-    # False while a restarted node is still catching up to the state that it had before the restart. Even stale reads
-    # fail meanwhile, so that they never return older data than before.
+    # True once a restarted node has caught up to the state that it had before the restart. Until then even stale reads
+    # fail, because they could return older data than a client has already seen.
     is_restored: bool = True
     # The ids of the tasks whose values or logs this node cannot read.
     damaged_tasks: tuple[str, ...] = ()
@@ -538,8 +536,8 @@ class Backend(Protocol):
     def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         """Return the rows with their values in memory, and None for each row whose value is damaged.
 
-        An event listener gets rows whose values may be on disk. It must call this method before it returns, because the
-        values of deleted tasks do not stay on disk. Outcomes, query results and exports are loaded automatically.
+        Only event listeners need this method, because outcomes, query results and exports are loaded automatically. A
+        listener must make the call before its callback returns. Later, a deleted task's value may be gone from disk.
         """
         ...
 
@@ -666,8 +664,8 @@ class Backend(Protocol):
     async def purge(self) -> None:
         """Erase the remains of deleted data from this node's log, snapshots and value files.
 
-        This costs a copy of the value files and up to two snapshots, or more with little disk space. It waits without a
-        limit for followers that are catching up, for running exports, and for disk space. One call at a time.
+        The purge rewrites the value files, and takes up to two snapshots (more if disk space is low). It waits, with no
+        timeout, for lagging followers, running exports and free disk space. Only one purge may run at a time.
 
         Raises:
             BackendError: ``unavailable``: something remains; the detail says why.

@@ -4,9 +4,11 @@ A node sends one such upload at a time, and one part at a time. So no log entry 
 logged between the parts. An operation that is submitted later can therefore overtake a large operation. A caller that
 depends on the order must first wait for the large operation's outcome.
 
-Until its last entry is submitted, an operation is certainly not applied. So if a part fails or has an unknown outcome,
-the operation fails with ``unavailable``. An upload is also dropped if its caller has gone (``WatchedSink``). Otherwise
-the caller's retry would wait behind an upload whose outcome nobody reads.
+An operation takes effect only with the log entry that follows its last part. So if a part fails or has an unknown
+outcome, the operation was certainly not applied, and fails with ``unavailable``.
+
+An upload is dropped if its caller has gone (``WatchedSink``). Otherwise the caller's retry would wait behind an upload
+whose outcome nobody reads.
 """
 
 import secrets

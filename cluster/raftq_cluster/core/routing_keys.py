@@ -70,7 +70,7 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     for id_, queue, *_ in more.posts:
         parts += [part for part in (Part("", id_), Part(queue)) if part.id or part.name]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
-    # All parts of the modification that concern docs. Each begins with its namespace.
+    # The modification's items that concern docs. Each item is a tuple whose first field is the doc's namespace.
     docs: Any = chain(*op.docs_of(modify))
     parts += [Part(namespace) for namespace, *_ in docs]
     parts += [

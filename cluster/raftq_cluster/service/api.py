@@ -1,8 +1,8 @@
 """The interface through which servers use the service.
 
 :class:`~raftq_cluster.service.service.Service` implements it with all permissions,
-:class:`~raftq_cluster.service.access.authorization.AuthorizedService` with those of one token. So a server cannot
-forget to check permissions.
+:class:`~raftq_cluster.service.access.authorization.AuthorizedService` with those of one token. The service itself
+checks each call, so a server cannot forget to check permissions.
 
 Two actions come in two forms. ``submit`` and ``claim`` pass their outcomes to a callback (``sink``), which may be
 called before they return. The text server uses them, because they need no coroutine for each request. ``run`` and

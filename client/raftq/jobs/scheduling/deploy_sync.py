@@ -1,21 +1,25 @@
 """Store the function records, schedules and queue limits of a worker's code, unless another worker runs newer code.
 
-During a deploy, workers with old and new code run concurrently, and any of them can start last. The newest code that
-some worker still runs decides. So old code overwrites nothing during a deploy, but takes over some minutes after a
-rollback.
+During a deploy, old and new workers run side by side, and start in any order. Only the newest code that is still
+running, the *current* version, may write. After a rollback, the old code becomes current again within minutes.
 
-A version is identified by a digest of what the code declares about the function. The function's record, a doc in
-``APP/raftq-functions``, lists the digests in the order in which they first appeared, and names the current one. Each
-worker checks the record once a minute. A worker with older code probes for the current code by incrementing a counter,
-and a worker with the current code resets it. After ``MAX_MISSED_PROBES`` missed probes, the older code becomes current.
+How workers find the current version:
 
-A stub (``external=True``) competes only with other stubs: an implementation replaces its record at once, and it never
-replaces an implementation's. Fields of the record that a later version of raftq has written are kept.
+- A version is a digest of what the code declares about a function.
+- Each function has a record, a doc in the app's ``raftq-functions`` namespace. The record lists the versions in the
+  order of their first appearance, and names the current version. Each worker checks it once a minute.
+- Workers with older code *probe* for the current version by incrementing a counter in the record. Workers with the
+  current version reset the counter. If it reaches ``MAX_MISSED_PROBES``, the older code becomes current.
+- A function's implementation always wins over a mere declaration (``external=True``), even a newer one.
 
-The record also has the values that code has last stored in the queue's settings. If the queue has another value, an
-operator has set it, and it lasts until the code's value changes. A record and a setting cannot be written atomically.
-So the worker removes a changed value from the record, writes the setting, and then records the new value. After a crash
-in between, the setting is written again.
+How an operator's settings survive a deploy:
+
+- The record lists the queue settings that workers have last written. If the queue has another value, an operator has
+  set it. Workers leave that value alone until the value in the code changes.
+- A record and a setting cannot be written atomically. So a worker removes the old value from the record, writes the
+  setting, and then records the new value. After a crash in between, the setting is written again.
+
+Workers preserve unknown fields of a record, which a later release of raftq may have written.
 """
 
 import asyncio
@@ -104,7 +108,7 @@ class DeploySync:
             WAITS_FOR_CAPACITY.reset(token)
 
     async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
-        """Periodically store the schedules and limits of functions for which this worker has the newest live code."""
+        """Periodically store each function's schedule and limits, unless another worker runs newer code for it."""
         while True:
             await clock.sleep(CHECK_INTERVAL_S)
             try:
@@ -263,7 +267,11 @@ async def update_records(client: AsyncClient, namespace: str, written: Declared)
 async def _plan_updates(
     client: AsyncClient, namespace: str, written: Declared
 ) -> tuple[Declared, Modification]:
-    """Read the functions' records, and return what :func:`update_records` returns, plus the changes to commit."""
+    """Read the functions' records, and work out how to update them.
+
+    Return the functions for which this worker's code is the current version, each with its stored settings, and the
+    modification that updates the records.
+    """
     now_ms = await client.time()
     by_id = {_record_id(function.name): function for function in written}
     docs = {doc.id: doc for doc in await client.docs(namespace, id=by_id, limit=len(by_id))}
@@ -355,8 +363,8 @@ async def _write_settings_of(
     queue = function.queue
     row = rows.get(queue, Settings(pattern=queue))
     current = {name: value for name, value in asdict(row).items() if value is not UNSET}
-    # Do not warn about undeclared settings for ``external=True``, because the program that implements the function may
-    # have set them.
+    # Warn if the queue has settings that the decorator lacks. Skip an ``external=True`` function, because the program
+    # that implements it may have stored those settings.
     if not spec_of(function).config.is_external:
         _warn_about_extra_settings(function, current)
     _warn_about_overrides(queue, stored, current)

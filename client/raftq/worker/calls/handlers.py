@@ -1,8 +1,8 @@
 """Start a handler, and connect it with the worker while it runs.
 
 :class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
-:class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`StopFlag`), and the
-handler sets new values for its task. Both are public views of a :class:`HandlerChannel`, which is the worker's side.
+:class:`Context` is the second argument. Through it, the handler sets new values for its task, and learns that it should
+stop (:class:`StopFlag`). ``Context`` and ``StopFlag`` wrap a :class:`HandlerChannel`, which the worker uses directly.
 :mod:`raftq.worker.leases.leases` explains how the values are written.
 """
 
@@ -40,7 +40,8 @@ class RunningSteps(Protocol):
     def abandon(self) -> None:
         """Record the stuck steps as failed.
 
-        This lets their retries begin, so call this method only just before the worker exits.
+        Call this only just before the worker exits. Otherwise a step's retry could begin while the stuck attempt is
+        still running.
         """
 
 
@@ -146,7 +147,8 @@ class HandlerChannel:
     ) -> None:
         """Set a new value or job header for the task, which ``LeaseRenewer`` stores in the background.
 
-        Each call replaces both, so a handler must set only values or only job headers.
+        Each call overwrites both arguments of the previous call, even if they have not been stored yet. So one handler
+        must use either ``value`` or ``job_header``, and never alternate between them.
         """
         self.latest_contents = Contents(value, job_header)
         self._wake()

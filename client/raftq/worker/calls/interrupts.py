@@ -42,7 +42,7 @@ class InterruptibleCall:
         """
         result: Any = _NO_RESULT
         traceback = None
-        # ``FunctionStopped`` can arrive at any line, even in the ``finally`` block, so this ``try`` covers both.
+        # The outer ``try`` is needed because ``FunctionStopped`` can also be raised inside the ``finally`` block.
         try:
             try:
                 self._thread = threading.get_ident()
@@ -69,7 +69,7 @@ class InterruptibleCall:
         return result
 
     def interrupt(self, reason: BaseException) -> None:
-        """Stop the function, unless it has ended. If it has not begun, it never will. Only the first call counts."""
+        """Stop the function if it is running, or keep it from starting. Repeated calls have no effect."""
         if self._reason is not None:
             return
         self._reason = reason
@@ -109,7 +109,7 @@ def _release_log_handlers() -> None:
 
 
 def _raise_in_thread(thread: int, exception: type[BaseException]) -> bool:
-    """Make a thread raise an exception as soon as it runs Python code. Return False if this Python cannot."""
+    """Make a thread raise an exception as soon as it runs Python code. Return whether this is supported."""
     if sys.implementation.name != "cpython":
         return False
     try:

@@ -43,7 +43,7 @@ class Lines:
         self.pinned: tuple[list[str], int] | None = None
 
     def pin(self) -> None:
-        """Keep later lines from displacing the lines logged so far, which may explain a failure.
+        """Save the lines logged so far, which may explain a failure, so that later lines cannot push them out.
 
         Half of ``MAX_LOG_BYTES`` is reserved for these lines. Each call replaces the lines that an earlier call has
         saved.
@@ -216,8 +216,8 @@ class _RootCapture:
         if self._workers == 1:
             has_handler = any(handler.name != STDERR_HANDLER for handler in root.handlers)
             self._is_configured = has_handler or root.level != logging.WARNING
-        # Python prints warnings to stderr through ``lastResort`` only while no handler exists. A handler is about to be
-        # added, so add ``lastResort`` explicitly to keep those warnings.
+        # If logging has no handlers, Python prints warnings to stderr through ``lastResort``. Adding ``JobLogHandler``
+        # below would turn that fallback off, so add ``lastResort`` as a regular handler.
         if not root.handlers and logging.lastResort:
             self._add(logging.lastResort)
         if not any(isinstance(handler, JobLogHandler) for handler in root.handlers):

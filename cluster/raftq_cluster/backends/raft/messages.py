@@ -174,7 +174,10 @@ class ReadIndexRequest(NamedTuple):
 
 
 class ReadIndexReply(NamedTuple):
-    """The reply to ``ReadIndexRequest`` ``number``: its reads may proceed once ``read_index`` is applied."""
+    """Answers the ``ReadIndexRequest`` with the same ``number``.
+
+    The node that asked may serve its waiting reads once it has applied the log up to ``read_index``.
+    """
 
     number: int
     read_index: int
@@ -246,7 +249,7 @@ class StateDigest(NamedTuple):
 
 
 class StateDigestRequest(NamedTuple):
-    """Asks a peer for its ``StateDigest`` at log index ``entry``. Ignored while that is being computed."""
+    """Asks a peer for its ``StateDigest`` at log index ``entry``. A peer that is still computing it stays silent."""
 
     entry: int
 

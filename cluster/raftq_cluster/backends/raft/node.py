@@ -85,8 +85,8 @@ LAGGING_S: Final = 60.0
 # The timeout of a readiness probe is extended by this much while the node still hears from its leader. Such a node is
 # probably only busy.
 BUSY_ALLOWANCE_S: Final = 0.5
-# A node stops when it finds that the leader lacks committed entries, but first tells its peers in this many status
-# reports. One report could be missed, because peers may have to reconnect.
+# A node shuts down if it has committed entries that the leader lacks. It first sends this many status reports to tell
+# its peers, because a peer that is reconnecting could miss a single report.
 LAST_REPORTS: Final = 3
 
 
@@ -394,7 +394,7 @@ class RaftNode:
         await self.digests.close()
         await self._receiver.close()
         self._sender.close()
-        # Disconnect first, so that no peer waits for this node during its last snapshot.
+        # Disconnect before the final snapshot below, so that peers do not wait for this node while it writes.
         await self._network.stop()
         # Take a final snapshot only after a clean drain, because a fatal error may have corrupted the state.
         if is_drained:
@@ -526,8 +526,8 @@ class RaftNode:
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         consensus = self.engine.consensus
-        # Accept chunks even if the leader's heartbeats are late. That requires ``core.leader``, because
-        # ``consensus.leader`` is empty then.
+        # Compare with ``core.leader``, so that chunks are accepted even if the leader's heartbeats are late.
+        # ``consensus.leader`` would be "" in that case.
         is_from_leader = chunk.term == consensus.term and peer == consensus.core.leader
         # Ignore chunks until the current term is on disk. Installing a snapshot may truncate the log, which is unsafe
         # before then (``Consensus._may_truncate``).
@@ -594,7 +594,7 @@ class RaftNode:
         return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits, *rest)
 
     def _check_other_members(self) -> None:
-        """Find the other voters' lowest memory limit, and arrange smaller snapshots for full followers."""
+        """Record the other voters' lowest memory limit, and help followers with a full disk to catch up."""
         consensus = self.engine.consensus
         statuses = self.statuses
         limits = [
@@ -610,8 +610,9 @@ class RaftNode:
                 load = self.load()
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
                 has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
-                # Offer a fresh snapshot if the state is now a quarter smaller than the follower's. Also do so if the
-                # follower needs a snapshot anyway: the size of its old state does not show what would fit.
+                # This follower's disk is full. Let it catch up from a snapshot if the leader's state is at least a
+                # quarter smaller than the follower's, and so may fit. Skip that size test if the leader has already
+                # dropped log entries that the follower needs, because then only a snapshot can help.
                 if has_shrunk or progress.next < self._wal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
@@ -685,7 +686,7 @@ class RaftNode:
     def _mark_rolled_back(self, reason: str) -> None:
         """Record on disk that this data directory is an outdated copy, so that it cannot be used. Blocks.
 
-        Without that record, the node could restart while the peers that detected the problem are down.
+        Only peers can detect an outdated copy. Without the record, the node could start again while they are down.
         """
         try:
             self._files.data_dir.mark_unusable(rollback_report(reason), OLDER_COPY_REPORT_NAME)
@@ -699,6 +700,6 @@ class RaftNode:
         """
         if self._has_peers():
             self.engine.fail(f"the data directory is gone: {error}")
-        elif self._disk_free_bytes:  # log only once: ``_disk_free_bytes`` is 0 from now on
+        elif self._disk_free_bytes:  # log only once: later calls see the 0 that is set below
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0

@@ -149,8 +149,8 @@ class ValueLoader:
         Raises:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
         """
-        # Protect values from deletion during the query. Include values that are stored later, because the state changes
-        # while a listing collects its rows.
+        # Keep value files from being deleted during the query. The state can change while a listing collects its rows,
+        # so also protect the files that are written after the query has begun.
         with self._reader.held(includes_future=True):
             result = await answer
             wanted = references.in_result(result) if self._reader.has_references() else []
@@ -187,11 +187,13 @@ class ValueLoader:
     async def records(
         self, batches: Iterable[Sequence[Record]]
     ) -> AsyncGenerator[Sequence[Record], None]:
-        """Yield each snapshot record, with its values loaded, as a list of one. Close the generator to stop early.
+        """Load the values of snapshot records, and yield each record as a batch of its own.
 
-        An empty batch is passed on, because it lets the caller pause during a long search for the next record. Only the
-        value files that exist at the start are protected from deletion. The export of a prefix reads the live state, so
-        it fails with ``unavailable`` if it needs a newer file that is deleted meanwhile.
+        Empty input batches are yielded too, so that the caller can pause during a long search for the next record.
+
+        The value files that exist at the start are protected from deletion until the generator ends, so close it if you
+        stop early. Newer files are not protected. An export of one prefix reads the live state, so it can need a newer
+        file, and fails with ``unavailable`` if that file has been deleted.
 
         Raises:
             BackendError: ``value_damaged``; ``unavailable``.

@@ -23,7 +23,8 @@ def _is_last_lease(state: State, task: Task) -> bool:
     if max_expired_leases is None and state.is_active_job(task):
         max_expired_leases = MAX_EXPIRED_LEASES
     if max_expired_leases is None or not task.work.claimant or not task.version:
-        # There is no limit, or no lease. A task at version 0 has no lease: its claimant only shows who inserted it.
+        # Either the queue allows any number of expired leases, or the task has no lease. A task at version 0 was never
+        # claimed: its ``claimant`` only shows who inserted it.
         return False
     # Add 1 for the current lease, which is not counted in ``expired_leases`` until the next claim.
     return task.work.expired_leases + 1 >= max_expired_leases

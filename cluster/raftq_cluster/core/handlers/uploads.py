@@ -2,9 +2,10 @@
 
 ``split`` takes all byte strings out of the operation. Their concatenation is the *upload*, which ``UploadPart`` adds to
 the state piece by piece. Then ``Uploaded`` carries the rest of the operation, and ``assemble`` makes it whole again.
-So the operation is checked and applied in one entry, by its own handler, and no other rule knows about parts.
+The whole operation is then checked and applied in one entry by its usual handler, which knows nothing about parts.
 
-``Uploaded`` consumes its upload whatever the outcome is. If it never comes, the upload expires (``tables/uploads``).
+Applying ``Uploaded`` deletes the upload, even if the operation is refused. An upload whose ``Uploaded`` never arrives
+expires (``tables/uploads``).
 """
 
 from collections import deque

@@ -30,7 +30,8 @@ _match_server = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
-# Ports from here on are usually client ports, which differ for each connection. So such an address is masked.
+# Ports at or above this number are usually client ports, which differ for each connection. So an address with such a
+# port is masked.
 MIN_EPHEMERAL_PORT: Final = 32_768
 
 

@@ -31,7 +31,7 @@ QUEUE_BYTES: Final = 1_870
 # Added to ``QUEUE_BYTES`` once the queue has had a task with a group.
 GROUPED_QUEUE_BYTES: Final = 1_400
 GROUP_BYTES: Final = 1_200  # a group, including the sorted index of its ready tasks
-# The record that a group without tasks has had more than its share of worker time; see ``shares``.
+# An entry for an empty group that has used more than its fair share of worker time; see ``shares``.
 DEBT_BYTES: Final = 250
 PAUSE_BYTES: Final = 700
 PLAN_BYTES: Final = 400

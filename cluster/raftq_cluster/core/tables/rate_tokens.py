@@ -1,9 +1,11 @@
 """Track which rate-limited queues and groups wait for their next token, and remember used tokens.
 
-A token allows one claim. The used tokens of a queue or group are one timestamp, ``empty_at_us``: all tokens that were
-generated up to that time are used (see ``rates``). A queue with tasks stores it itself. This table stores it for empty
-queues, and for the groups that have a rate. The key of a group is "QUEUE GROUP", which cannot be
-mistaken for a queue because names contain no spaces.
+A token allows one claim. One timestamp, ``empty_at_us``, describes a token bucket: all tokens that were generated up to
+that time are used (see ``rates``). A queue with tasks stores its own timestamp. This table stores the timestamps of
+empty queues and of rate-limited groups.
+
+A group's key is its queue's name and its own name, joined by a space. Queue names contain no spaces, so the keys of
+groups and queues never collide.
 
 ``State`` wakes the queues that wait for a token. ``handlers/group_rates`` wakes the throttled groups, and reevaluates a
 group when its rate has changed. One log entry handles only a limited number of queues and groups, so some may still be
@@ -167,7 +169,7 @@ class RateLimits:
         return [key for key, _ in self._buckets.items() if is_group_key(key)]
 
     def resume_queue(self, queue: Queue) -> None:
-        """Give a recreated queue the token bucket saved when it became empty, if the queue still has a rate."""
+        """Restore the token bucket of a rate-limited queue that was empty and is now being created again."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
         self._remove_bucket(queue.name)

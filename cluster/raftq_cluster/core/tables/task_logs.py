@@ -158,7 +158,8 @@ class TaskLogs:
 
     def __init__(self, id_: str, epoch: int) -> None:
         self.id = id_
-        # Snapshots with a higher number than this need a copy of the logs before they change; see ``copy_on_write``.
+        # Snapshots are numbered. Before these logs change, they are copied for each running snapshot whose number is
+        # above ``epoch``; see ``copy_on_write``.
         self.epoch = epoch
         self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
         # Most workflows emit no output, so they share one empty stream until ``open_log`` creates their own.

@@ -1,6 +1,6 @@
 """Count the tasks and bytes of each prefix, for the storage quotas (``handlers/ceilings``).
 
-The counts are derived from the tasks, so they are in no snapshot.
+The counts are derived from the tasks, so snapshots do not store them.
 """
 
 

@@ -23,7 +23,8 @@ MAX_SLOW_SYNC_MS: Final = 5_000
 # A node that knows no leader takes the leader's name from a peer's status report only if the report is this recent.
 # Peers send a report each second.
 RECENT_REPORT_MS: Final = 1_500
-# For this long after a node starts, peers may still list it as unreachable, so its broken links are not reported.
+# Broken connections to a node are reported only after it has run this long. Just after its start, its peers may still
+# list it as unreachable.
 STARTING_MS: Final = 5_000
 # The warning about damaged values lists at most this many task ids. The node's log lists every damaged task.
 MAX_LISTED_IDS: Final = 5

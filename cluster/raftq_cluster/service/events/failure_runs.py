@@ -1,8 +1,9 @@
 """Track when the current failures of a queue began, and what became of its attempts since then.
 
 A *run* of failures begins with a failed attempt. It is over after five minutes without one, after ``MIN_RECOVERED``
-successes in a row, or when less than ``MIN_FAILURE_RATIO`` of its attempts have failed. So occasional failures do not
-move the start of an incident into the past, and occasional successes do not move it forward.
+successes in a row, or when less than ``MIN_FAILURE_RATIO`` of its attempts have failed. With these rules, a stray
+failure before an incident does not count as its start, and a stray success during the incident does not count as its
+end.
 """
 
 from dataclasses import dataclass

@@ -17,7 +17,7 @@ from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import refusal_of
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
-# The total rate of these periodic rereads. If many callers are watching, the interval grows to keep this rate.
+# The most rereads of watched tasks per second. With many watchers, ``RECHECK_S`` is stretched to stay within this rate.
 MAX_RECHECKS_PER_S: Final = 200
 _id_of = itemgetter(2)  # gets the task id from an event, which is a plain tuple
 

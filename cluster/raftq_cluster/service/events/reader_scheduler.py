@@ -1,4 +1,4 @@
-"""Serialize the searches of event readers, and limit their total CPU time."""
+"""Let the clients that read events search them one at a time, and limit the total CPU time of those searches."""
 
 import asyncio
 from collections import defaultdict

@@ -10,8 +10,8 @@ round's number with AppendEntries, and waits until a majority has echoed that nu
 A read is a future, which moves through three lists: ``_new_reads`` until it is in a request, ``_asked`` until that is
 confirmed, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
 
-Each process numbers its requests from a random start. Otherwise a late reply to the node's previous process could
-release new reads at an old index.
+Each process numbers its requests from a random start. Otherwise, after a restart, a late reply to an old request could
+match a new request's number, and let its reads return stale data.
 """
 
 import asyncio
@@ -156,7 +156,8 @@ class ReadIndex:
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            # Retried reads keep their original request numbers, so that a late reply still confirms them.
+            # Retry only if a read is still waiting. Such reads stay in ``_asked`` under their original request numbers,
+            # so that a late reply to the original request still confirms them.
             self._drop_cancelled()
             is_retry = bool(self._asked)
         self._new_reads = [future for future in self._new_reads if not future.done()]

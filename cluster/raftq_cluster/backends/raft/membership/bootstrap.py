@@ -1,9 +1,12 @@
 """Find or form the cluster of a node whose data directory is new.
 
-    alone     without flags: the node is a cluster of one, at once
-    initial   --initial-cluster: the new nodes exchange their data_dir_ids, and each makes the same member list
-    join      --join: the node asks any member, until the leader has added it
-    unlisted  --initial-cluster that does not list this node: the node joins as above; without --join, it does not start
+The command-line flags select one of four cases:
+
+- No flags: the node at once forms a cluster of one.
+- ``--initial-cluster`` lists this node: the listed nodes exchange the ids of their data directories (``data_dir_id``),
+  and each builds the same member list.
+- ``--join``: the node keeps asking members of an existing cluster until the leader has added it.
+- ``--initial-cluster`` omits this node: the node joins if it also has ``--join``, and otherwise refuses to start.
 
 In an initial cluster no leader is needed. A node makes the member list only when all nodes have responded, and each
 node stores its data_dir_id on disk before it responds. So all lists are the same, also after a crash. If a node that
@@ -141,7 +144,7 @@ class Bootstrap:
         # ``--initial-cluster`` may list this node under an address other than the one it advertises. If so, query the
         # listed address too, to check that the other nodes can reach this node there.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
-        # The directory ids that are known without asking, by node id: at most this node's own.
+        # Maps node id to data directory id for the nodes that need not be asked. Only this node can be among them.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
         while True:
             responses = await self._ask_all(
@@ -197,7 +200,7 @@ class Bootstrap:
         cluster = response.cluster_id
         is_member = configuration.find(decode_member_list(response.members), node_id) is not None
         if self._list_with_this_node(response) is not None:
-            # This node was in the responder's initial member list, but has been removed since.
+            # If this node is in the responder's initial member list but not in the current list, it was removed.
             if not is_member:
                 raise StartError(removed_message(node_id, cluster))
         elif is_member:

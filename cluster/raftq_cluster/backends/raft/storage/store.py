@@ -118,9 +118,9 @@ class Store:
         return store
 
     def _reconcile(self, directory: Path) -> None:
-        """Empty the log if it lacks the newest snapshot's last entry, so that it continues from there.
+        """Make the log continue from the newest snapshot: empty the log if it lacks the snapshot's last entry.
 
-        That happens after a crash during the install of a leader's snapshot. Raises ``CorruptError`` if entries are
+        A crash during the install of a leader's snapshot leaves such a log. Raises ``CorruptError`` if entries are
         missing between the snapshot and the start of the log.
         """
         wal = self.wal
@@ -149,7 +149,7 @@ class Store:
         return self.last_number > self.durable_number or self.wal.dirty
 
     def note_committed(self, index: int) -> None:
-        """Raise the commit index of the log, unless the current term is not on disk yet.
+        """Advance the log's commit index to ``index``, provided that the current term is already on disk.
 
         If the commit index were stored before the term, a power cut could keep the index and lose the term. The node
         could then follow a leader of an earlier term, which may legitimately lack the committed entries (Raft, figure
@@ -173,14 +173,14 @@ class Store:
         return SyncPlan(self.last_number, files, directories, self._files)
 
     def end_sync(self, plan: SyncPlan) -> None:
-        """Record that ``plan`` has run, so that its writes count as durable. Changes since ``begin_sync`` do not."""
+        """Record that ``plan`` has run. All writes that were made before its ``begin_sync`` now count as durable."""
         if self._syncs_hard_state:
             self.hard_state.end_sync()
         self.wal.end_sync(plan.number)
         self.durable_number = plan.number
 
     def fail(self, error: StorageFailedError) -> None:
-        """Record that a sync has failed. The WAL refuses every change from now on."""
+        """Record that a sync has failed. The WAL then refuses all further changes."""
         self.wal.fail(error)
 
     def close(self) -> None:

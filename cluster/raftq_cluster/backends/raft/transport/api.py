@@ -20,8 +20,8 @@ from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
 MAX_FRAME_BYTES: Final = 72 << 20
-# While a large frame is still arriving, ``PeerCallbacks.on_slow_frame`` is called at this interval, to stand in for the
-# heartbeats queued behind the frame.
+# A large frame delays the heartbeats that are queued behind it. So while such a frame is arriving,
+# ``PeerCallbacks.on_slow_frame`` is called at this interval to show that the peer is alive.
 SLOW_FRAME_S: Final = 0.1
 
 

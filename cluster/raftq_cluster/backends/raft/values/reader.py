@@ -83,7 +83,7 @@ class ValueReader(ValueSource):
         return task
 
     async def close(self) -> None:
-        """Wait for the running reads and close the files. Those reads start no more repairs from peers."""
+        """Stop starting repairs of damaged values, wait for the running reads, and close the files."""
         self._is_closed = True
         while self._tasks:
             await asyncio.wait(list(self._tasks))
@@ -130,7 +130,7 @@ class ValueReader(ValueSource):
         return loaded
 
     async def _read_files(self, references: Sequence[Reference]) -> list[bytes | StorageError]:
-        """Read values from their files in a thread. Return [] if all attempts lack a free file descriptor."""
+        """Read values from their files in a thread. Return [] if the process stays out of file descriptors."""
         wanted = [stored for _, stored in references]
         for _ in range(DESCRIPTOR_TRIES if wanted else 0):
             try:
@@ -171,8 +171,8 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry failed reads. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        # After a failed read, the node refuses client requests, so no client's read can clear the failure. Retry the
-        # read here to detect recovery.
+        # After a failed disk read, the node refuses clients until a read succeeds. Refused clients cause no reads, so
+        # the node must retry the read itself.
         if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
