@@ -22,7 +22,10 @@ PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
 
 class PendingJobs:
-    """Jobs that will be enqueued together. Jobs with the same key are merged, and each job follows its dependencies."""
+    """Jobs that will be enqueued together.
+
+    Jobs with the same key are merged. Each job is listed after the jobs that it depends on.
+    """
 
     def __init__(self) -> None:
         self._by_id: dict[str, PreparedJob] = {}
@@ -126,8 +129,8 @@ def never_duplicate(insert: Insert) -> Insert:
 def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
     """Return the inserts that enqueue these jobs in one request.
 
-    A job whose key is in use is not inserted, so its dependents in the request would wait for an id that does not
-    exist. The insert of a job with dependents therefore makes the whole request fail if the key is in use.
+    Suppose that job B depends on job A, and A's key is already in use. Normally A would be skipped, and B would wait
+    for an id that does not exist. So A's insert is changed to fail the whole request in that case.
     """
     awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
     inserts = [resolved(job, insert) for job, insert in prepared]
@@ -150,8 +153,8 @@ async def without_existing(
     try:
         tasks = (await client.modify(inserts=probes, dry_run=True)).inserted if probes else []
     except DependencyError as error:
-        # The ids themselves exist: an earlier try of this request has inserted the jobs, and the node has since
-        # forgotten the idempotency key. So do not send these jobs again.
+        # The dry run has failed because jobs with these very ids exist. An earlier try of this request must have
+        # inserted them, and the node has since forgotten that request. So do not send these jobs again.
         ids = {part.id for part in error.failed}
     else:
         for (job, _), task in zip(refused, tasks, strict=True):

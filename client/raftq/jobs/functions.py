@@ -402,9 +402,9 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     if connection is not None and insert.after:
         raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
     if connection is not None and not is_in_memory(app):
-        # The cluster finds out only after the commit whether the key is in use, so the new id may never exist. Make the
-        # handle look the job up by key instead. Do not do so for a job with a group, because the lookup could find
-        # another tenant's job.
+        # The cluster checks the job's key only after the caller's transaction commits. If the key is in use, no job
+        # with the new id is created. So make the handle look the job up by key. A job with a group is the exception,
+        # because that lookup could find another tenant's job.
         ref_of(job).is_by_key = bool(job.key) and not insert.group
         return _insert_in_transaction(connection, insert)
     bridge = bridge_of(app.client)
@@ -525,9 +525,9 @@ def _encode_arguments(
 ) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Job[Any]]]:
     """Encode the arguments of a call. Return the task's value, the job header, and the parents by id.
 
-    A parent is a job that is passed as an argument. Its parameter needs the type hint ``Job``, or a worker could not
-    decode it. ``Arguments.encode`` decodes each argument again as a check. So a parent lacks the hint if
-    ``encode_hook`` sees it and ``decode_hook`` does not.
+    A parent is a job that is passed as an argument. A worker can decode it only if its parameter has the type hint
+    ``Job``, so raise TypeError if that hint is missing. To detect this, the arguments are encoded and decoded again:
+    ``encode_hook`` collects all parents, and ``decode_hook`` collects those with the hint.
     """
     arguments = spec_of(function).arguments
     if (scalars := arguments.encode_scalars(args, kwargs)) is not None:
@@ -651,7 +651,7 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
 def _running_job(queue: str, key: str) -> RunningJob | None:
     """Return the running job if it has this queue and key, otherwise None.
 
-    In a batch job, search all jobs of the call.
+    A batch function runs several jobs in one call, so check each of those jobs.
     """
     run = active_run.get()
     if run is None or not key:

@@ -40,9 +40,10 @@ def encode_chunk(chunk: object) -> Raw:
 
 
 def first_cursor_of(id_: str) -> int:
-    """Return the offset that a handle from ``function.job(key)`` adds to stream positions to form its cursors.
+    """Return the number that is added to a stream position to form a cursor, if the job was looked up by key.
 
-    The offset is a hash of the task's id. So a reader can refuse the cursor of another job that had the same key.
+    Several jobs can use one key over time. The number is a hash of the job's id, so a reader can recognize and refuse a
+    cursor from another of those jobs.
     """
     return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 

@@ -62,7 +62,7 @@ class BodyOutput:
         return chunks
 
     def describe_in(self, entry: JournalEntry) -> None:
-        """Record in a journal entry the digests of the chunks that are stored with it, and whether more remain."""
+        """Set ``entry.emitted`` to the digests of the chunks that fit into the entry, and note if any are left over."""
         entry.emitted = [*map(_digest_of, self.for_entry())]
         entry.has_more_output = len(entry.emitted) < len(self)
 

@@ -40,11 +40,12 @@ class ForkPoint(Generic[C]):
         self.is_passed = False
         """Whether the body has passed the fork point, and has not yet been given the journal's ``Forked`` event."""
         self.asked: list[C] = []
-        """The commands that were asked for but unrecorded at the fork point. Reset when the next entry is replayed."""
+        """The commands that were pending (not yet in the journal) at the fork point. ``look_in`` clears the list."""
         self._on_pass = on_pass
         self._pending = pending
         self._is_answered = is_answered
-        # While the fork point is still ahead, the journal from the entry that contains it. Otherwise empty.
+        # The journal entry that contains the next fork point, and all later entries. This is empty unless the replay is
+        # watching for a fork point.
         self._entries: Sequence[JournalEntry] = ()
         # The commands and answers that are still to come before the fork point. They are counted by kind and name,
         # because those stay the same in all code that can replay the journal.
@@ -71,11 +72,11 @@ class ForkPoint(Generic[C]):
             self.note(*[command.row for command in self._pending() if not is_optional(command.row)])
 
     def note(self, *rows: Row) -> None:
-        """Tick off commands that the body has asked for. The fork point is reached when nothing is missing."""
+        """Remove the commands that the body has just asked for from ``_missing``. Call ``reach`` if that empties it."""
         self._count((row.kind, row.name) for row in rows)
 
     def note_answer(self, number: str) -> None:
-        """Tick off the body's answer to an update. The fork point is reached when nothing is missing."""
+        """Remove the body's answer to update ``number`` from ``_missing``. Call ``reach`` if that empties it."""
         self._count([(_ANSWER, number)])
 
     def _count(self, keys: Iterable[tuple[str, str]]) -> None:
@@ -85,10 +86,10 @@ class ForkPoint(Generic[C]):
                 self.reach()
 
     def reach(self) -> None:
-        """Record that the replay has repeated all that the fork reuses, and call ``on_pass``.
+        """Mark the fork point as reached, and call ``on_pass``. The fork has now replayed all that it reuses.
 
-        This is also called after each replayed entry. It does nothing unless the entry has a fork point that is not yet
-        reached.
+        This has an effect only if the current journal entry has a fork point that is still ahead. So it is safe to call
+        after every replayed entry.
         """
         if entries := self._entries:
             forked = (
@@ -103,8 +104,8 @@ class ForkPoint(Generic[C]):
     def patched(self, name: str) -> bool:
         """Return the result of ``flow.patched(name)`` just after the fork point.
 
-        The first worker that runs the fork gets True, and records its patches. Later replays get True only for those
-        patches.
+        On the fork's first run, the result is always True, and the journal records the name. In later replays, the
+        result is True only for the recorded names.
         """
         return self._recorded_patches is None or name in self._recorded_patches
 

@@ -94,10 +94,10 @@ class _Ordered(asyncio.Future[Any]):
 
 
 class OrderedFuture(_Ordered):
-    """A future of the body.
+    """A future of a workflow's body. Its hash is its serial number, which is the same in each replay.
 
-    A future's hash is its serial number. A release may add or remove timeouts (``is_optional``), so they have a
-    separate series of numbers, and do not shift the hashes of other futures.
+    ``is_optional`` marks the future of a timeout, which a new release of the workflow may add or remove. Timeouts are
+    numbered separately, so that such a change does not shift the numbers of the other futures.
     """
 
     def __init__(self, loop: "BodyLoop", *, is_optional: bool = False) -> None:
@@ -219,7 +219,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
     def check_open(self) -> None:
         """Raise if the loop is closed.
 
-        Closing a waiting body runs its ``finally`` blocks, and this keeps them from starting or awaiting any work.
+        Closing a workflow's body runs its ``finally`` blocks. The exception keeps those blocks from starting or
+        awaiting any work.
         """
         if self._is_closed:
             raise self._exit

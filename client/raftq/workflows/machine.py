@@ -49,8 +49,8 @@ from raftq.workflows.signal_backlog import SignalBacklog
 from raftq.workflows.signal_types import name_of_type
 from raftq.workflows.updates import Replies, size_of
 
-# A restart carries the ids of received signals over in ``Seen`` events, with at most this many ids in each. That keeps
-# such an event about as small as the largest signal.
+# When a workflow restarts, the ids of its received signals are copied to the new journal in ``Seen`` events. Each event
+# has at most this many ids, which keeps it about as small as the largest signal.
 _IDS_PER_EVENT: Final = 100
 _MAX_AWAITED: Final = 100  # the maximum number of awaited signals that an entry lists
 _MAX_DROPPED: Final = 20  # the maximum number of dropped signals whose errors an entry stores
@@ -104,7 +104,10 @@ class TakenSignal(NamedTuple):
 
 
 class Command(OrderedFuture):
-    """The future of a step, timer or child that the body has asked for. ``action`` tells the runner what to do."""
+    """The future of a step, timer or child that the workflow's body has asked for.
+
+    ``action`` describes the work, for the runner that carries it out.
+    """
 
     number = 0
     # The command's first number in the journal. It stays the same when a requeue assigns a new ``number``.
@@ -125,9 +128,11 @@ class Command(OrderedFuture):
     resumes = ""  # the id of the failed child that this command resumes after a requeue
     # Whether this command is a step that has failed, and whose undo has run despite that failure.
     was_undone = False
-    # Whether this timer is for an absolute date. A fork postpones other timers, but not such a timer.
+    # Whether this timer is for an absolute date. A fork keeps that date, whereas it restarts other timers with the time
+    # that they had left.
     is_fixed = False
-    # Whether this timer stands in, during replay, for a timeout that the journal may have but the current code lacks.
+    # Whether this timer is only a stand-in. A replay creates one where older code may have recorded a timeout, but the
+    # current code sets none.
     is_placeholder = False
     cancelled_at = 0  # the machine's ``event_count`` when the command was cancelled
     # For the timer of an asyncio timeout: the task that set it.
@@ -135,7 +140,8 @@ class Command(OrderedFuture):
     # The exception that ``task`` was handling when it set the timeout, if any.
     handling: BaseException | None = None
     undo: Callable[[Any], "Command"] | None = None
-    # Takes this command's result, and returns how to call its undo directly. It is used if the result cannot be stored.
+    # Given this step's result, prepares a call of the step's undo function. If the result cannot be stored, the worker
+    # makes that call at once.
     prepare_undo: Callable[[Any], Any] | None = None
     undoing: "Command | None" = None  # the command of the undo step, once compensation has begun
 
@@ -201,7 +207,7 @@ class WorkflowMachine:
 
     def __init__(self, body: Body, identity: Identity, inferred: Collection[str] = ()) -> None:
         self.identity = identity
-        self._inferred = inferred  # patches that apply although the journal lacks them
+        self._inferred = inferred  # ``flow.patched`` returns True for these names
         self.id = identity.id  # in a fork: the original workflow's id, until ``_become_fork``
         self.children = ChildCounts(self._unfinished_children)
         self.loop = BodyLoop(self.timer)
@@ -210,7 +216,7 @@ class WorkflowMachine:
         self._init_patches()
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
-        self.cancelled_timers: list[int] = []  # timer numbers, since the last journal entry
+        self.cancelled_timers: list[int] = []  # the timers cancelled since the last journal entry
         self.discarded: list[int] = []  # steps whose streamed output is yet to be discarded
         # The next four fields collect what the body has done since the last journal entry, for the next entry.
         self.read_signals: dict[str, str] = {}  # signal number -> "" if read, else why dropped
@@ -236,7 +242,7 @@ class WorkflowMachine:
         self._recorded_maps: dict[str, int] = {}
         self._mismatch = ""  # how the code differs from the journal; ``feed`` raises CodeChanged
         self._is_cancel_delivered = self._was_dead_lettered = False
-        self._stopped: list[Command] = []  # stopped work to cancel together with the body
+        self._stopped: list[Command] = []  # futures to cancel when the body is cancelled
         self._overflow: Reject | None = None  # set when the journal has reached its size limit
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # for ``_until`` calls
         self._is_draining = False
@@ -252,10 +258,10 @@ class WorkflowMachine:
 
     @cached_property
     def log(self) -> AttemptLog:
-        """The log to which the body's log records belong.
+        """The log that collects what the workflow's body writes with ``logging``.
 
-        A cached body can outlive a claim. So whenever a claim gives the body new events, it redirects this log to its
-        own buffer.
+        A worker caches the body, and can reuse it when it claims the workflow again. So before the worker gives the
+        body new events, it redirects this log to the buffer of the current claim.
         """
         return AttemptLog(self.identity.id)
 
@@ -278,9 +284,11 @@ class WorkflowMachine:
         # recently used signal comes last.
         self._signal_ids: dict[str, str] = {}
         self._signals_taken = Counter[str]()  # how many signals of each name were read or dropped
-        # By signal number: whether the replayed journal says that the body accepted the signal, or dropped it (False).
+        # Maps the number of each signal in the replayed journal to a true value if the body accepted the signal, or to
+        # False if the body dropped it.
         self._recorded_signals: dict[str, object] = {}
-        # The numbers of the signals that the journal lists as taken by a ``receive`` that the body has not awaited.
+        # The numbers of the signals that the journal lists as held. A signal is held if a ``receive`` task has taken
+        # it, but the body has not awaited that task.
         self._recorded_held: dict[str, bool] = {}
         self._dropped_ids: set[str] = set()
         self.dropped_names: set[str] = set()  # the names whose latest signal was dropped
@@ -338,8 +346,8 @@ class WorkflowMachine:
     def _replay_commands(self, entry: JournalEntry, *, is_superseded: bool) -> None:
         """Match the steps, timers and children that an entry has recorded with those that the body has asked for.
 
-        The body must already have been given the entry's events. Raise CodeChanged if it has not done what the entry
-        says.
+        Call this after feeding the entry's events to the body. Raise CodeChanged if the body's actions differ from
+        those in the entry.
         """
         replayed = self.with_metadata(JournalEntry(entry.time))
         has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
@@ -348,14 +356,15 @@ class WorkflowMachine:
             command = timers.get(index) or self._command_for(row)
             self._open(command, row)
             if command.kind == "timer" and command.cancelled():
-                # A fork has copied this timer, but the fork's code has since cancelled it. So do not wait for it.
+                # This workflow is a fork. The timer comes from the original workflow's journal, but the fork's code has
+                # cancelled it. So do not wait for it.
                 del self.open[command.number]
         self.entry_count = self.entry_count + 1
         self.cancelled_timers = []
         if is_superseded:
             return
-        # Stop waiting for the timeouts that the entry lists as cancelled. This code may still have them, if the entry
-        # was written by a release without them.
+        # Stop waiting for the timeouts that the entry lists as cancelled. They can still be open here: the release that
+        # wrote the entry may have removed a timeout that the current code sets.
         for number in entry.cancelled:
             if number in self.open and is_optional(self.open[number].row):
                 del self.open[number]
@@ -387,8 +396,9 @@ class WorkflowMachine:
     def _cancelled_after_fork_point(self, row: Row) -> Command | None:
         """In a fork, return the command that matches ``row`` but that the body has already cancelled, if any.
 
-        Once a fork has asked for all commands that it reuses, new code paths apply, and may cancel one of those
-        commands. The copied entry still lists that command, so it must still be matched.
+        A fork first replays journal entries that were copied from the original workflow. Near the end of that replay,
+        its code may take a new path and cancel a command. The copied entry still has a row for that command, so the row
+        needs a match.
         """
         dropped = [
             command
@@ -526,8 +536,8 @@ class WorkflowMachine:
         changes = {number: True for number in held if number not in self._recorded_held}
         for number in self._recorded_held:
             count, _, name = number.partition(" ")
-            # Record that the body has now awaited this signal, but only if this replay has taken the signal at all.
-            # After a requeue, the body may not have reached the ``receive`` yet.
+            # A signal that has left ``held`` was awaited by the body, so record False for it. But skip a signal that
+            # this replay has yet to take: after a requeue, the body may not have reached its ``receive``.
             if number not in held and int(count) <= self._signals_taken[name]:
                 changes[number] = False
         return changes
@@ -549,7 +559,7 @@ class WorkflowMachine:
         return types
 
     def _open(self, command: Command, row: Row) -> None:
-        """Give a command that the journal has recorded its number, and move it from ``pending`` to ``open``.
+        """Number a command that the journal has just recorded, and move it from ``pending`` to ``open``.
 
         A timer gets the due time from the journal, even if the current code asks for another time.
         """
@@ -640,8 +650,8 @@ class WorkflowMachine:
         # A step whose undo has run must not be repeated either. Its retry would have the same idempotency key, and so
         # would get the old result, which was undone.
         final += [command for command in failed if command.was_undone]
-        # If an undo has failed, allow a requeue anyway, because nothing else retries an undo. That requeue skips the
-        # failures in ``final``.
+        # Only a requeue can retry a failed undo. So if an undo has failed, allow a requeue despite the failures in
+        # ``final``, and leave those failures out of what it retries.
         if undo := next((command for command in failed if command.row.undoes), None):
             failed = [command for command in failed if command not in final]
             final = []
@@ -742,9 +752,10 @@ class WorkflowMachine:
             self._random.seed(self._seed)
 
     def memo(self, owner: str) -> OwnMemo:
-        """Return the record of one event's validated values, through which each replay gets the same values.
+        """Return the store for the results of validating one event's values.
 
-        ``owner`` names the event: the workflow's start, a result or a signal.
+        Replays read the stored results, so they all get the same values. ``owner`` names the event: the workflow's
+        start, a result or a signal.
         """
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
@@ -830,10 +841,10 @@ class WorkflowMachine:
         return None
 
     def drop_postponed(self, names: Collection[str]) -> None:
-        """Drop the signals with these names that wait for code that can decode them.
+        """Drop the postponed signals with these names. A signal is postponed if the current code cannot decode it.
 
-        This is called when their ``receive`` times out or is cancelled. Otherwise a later ``receive`` could get a
-        signal that was not meant for it.
+        Call this when the ``receive`` for these names times out or is cancelled. Otherwise a later ``receive`` could
+        get a signal that was meant for the earlier call.
         """
         for name in [name for name in self.postponed.since_ms if name in names]:
             arrival = next(self._arrivals([name]))
@@ -918,7 +929,8 @@ class WorkflowMachine:
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
         """Record the body's answer to an update.
 
-        The sender may act on the answer, so a requeue no longer retries steps that failed before it.
+        The sender may act on the answer, so what led to the answer must not change. Therefore a requeue will not retry
+        the steps that failed before this call.
         """
         stored = self.replies.answer(number, reply)
         signal = self.replies.updates[number]
@@ -1110,9 +1122,9 @@ class WorkflowMachine:
         if command is None:
             # The event is for a timer that the current code has cancelled, so ignore it.
             return
-        # If a timeout has expired in the journal, but the current code has no such timeout, the code is incompatible.
-        # The exception is a fork that has already asked for all work that it reuses: none of that work can depend on
-        # the timeout.
+        # A placeholder stands for a timeout that the current code lacks. If the journal says that it has expired, the
+        # code is incompatible. This does not apply to a fork that has already asked for all work that it reuses,
+        # because the timeout cannot affect that work.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         if command.kind == "timer":
@@ -1190,7 +1202,8 @@ class WorkflowMachine:
         if redo.predecessors:
             self.predecessors = redo.predecessors
             self._run_name = self._seed
-            # This workflow is a fork. Reset the pending commands, so that they run with new idempotency keys.
+            # This workflow is a fork. Reset the pending commands, so that they get new idempotency keys instead of
+            # those of the original workflow.
             for command in self.pending:
                 command.first_number = 0
                 command.key = ""
@@ -1209,7 +1222,10 @@ class WorkflowMachine:
         self.fork_point.leave()
 
     def _resume_timers(self) -> None:
-        """Restart a fork's timers with the time that they had left, so that they do not all fire at once."""
+        """Restart a fork's timers with the time that they had left in the original workflow.
+
+        The original due times may be long past, so the timers would otherwise all fire at once.
+        """
         if self._deadline is not None:
             self._deadline.cancel()
         for number in list(self.open):  # the fork's ``Redo`` event has left only timers here

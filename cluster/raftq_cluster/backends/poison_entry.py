@@ -85,7 +85,7 @@ class Recovery:
         self.stopped_at: int | None = None
 
     def replay(self, machine: Machine, entries: Iterable[PoisonEntry]) -> bool:
-        """Apply the entries after a snapshot. Return False if one raised: then ``machine`` must be discarded.
+        """Apply the entries after a snapshot, and return whether that worked. After False, discard ``machine``.
 
         Raises:
             StartError: ``index`` is not the first entry that raises.
@@ -197,7 +197,8 @@ def _apply_and_settle(
     index = machine.index
     marks: list[HistoryEvent] = []
     for count in range(_MAX_EMPTY_ENTRIES):
-        # Rewind the index so that it can be reused, because ``apply`` requires an index above the last one.
+        # ``apply`` requires an index above ``machine.index``. Lower that first, so that each iteration can use the same
+        # ``index``.
         machine.index = index - 1
         marks += machine.apply(
             index, now_ms, machine.prng.state, [] if count else [operations]

@@ -180,7 +180,8 @@ async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool
 
 
 async def _query(service: ServiceApi, verb: Verb, document: Any) -> Result:
-    # This also refreshes the token's permissions, which are sent along if the request goes to another shard.
+    # Besides checking the token, this call refreshes its permissions. They must be current, because they are sent along
+    # if the request goes to another shard.
     service.check_token()
     check_group(getattr(document, "group", "") or "")
     if service.shards is not None:
@@ -405,7 +406,8 @@ def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
 def _has_news(query: queries.Logs, logs: LogsRead | None) -> bool:
     """Return whether a long poll for a task's logs should stop waiting.
 
-    It stops if the task is gone or has ended, or if a requested log does not end at the client's position.
+    It stops if the task is gone or has ended. It also stops if the end of a requested log differs from the position
+    that the client has sent, as when the log has new records.
     """
     if logs is None:
         return True

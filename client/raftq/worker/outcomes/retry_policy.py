@@ -27,8 +27,8 @@ from raftq.worker.outcomes.error_text import format_error, truncate
 RETRY_S: Final = 1  # the default ``backoff``
 _MAX_DOUBLED_S: Final = 3_600
 _MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses longer delays
-# The jitter if the user lists each retry delay. It is small, because users often promise such a schedule to their own
-# customers.
+# The jitter that applies if ``backoff`` is a list of delays. It is small, because users often promise those exact
+# delays to their own customers.
 _LISTED_JITTER: Final = 0.1
 
 _log = logging.getLogger("raftq.worker")

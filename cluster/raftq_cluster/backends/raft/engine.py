@@ -154,7 +154,7 @@ class Engine:
         self._outage = reason
         if reason:
             self.consensus.reads.fail(StoppedError(reason))
-            # The round that this schedules fails the waiting proposals.
+            # Schedule a round, which will fail the waiting proposals.
             self._wake()
 
     @property
@@ -304,11 +304,11 @@ class Engine:
         return index
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether this entry is committed or in the log, so that a snapshot up to it is not needed."""
+        """Return whether this entry is committed or in the log. If so, the node needs no snapshot to reach it."""
         return index <= self.core.commit_index or self._config_log.memory.holds(index, term)
 
     def install(self, index: int, term: int, machine: Machine, members: Members) -> bool:
-        """Replace the state with a durable snapshot of entry ``index``. Return False if it is not newer.
+        """Replace the state with a durable snapshot of entry ``index``, if that is newer. Return True if so.
 
         If the log holds ``(index, term)``, the entries after it are kept, because they may have been acknowledged.
         Proposals that were sent to a leader fail with ``outcome_unknown``, because the snapshot may include them.
@@ -365,7 +365,10 @@ class Engine:
     # --- the round ----------------------------------------------------------------------------
 
     def pause_applying(self, is_paused: bool) -> None:
-        """Pause or resume applying entries. A pause keeps task values from piling up in memory."""
+        """Pause or resume applying entries.
+
+        Applying entries adds task values to memory. A pause gives the node time to move such values to disk.
+        """
         was_paused, self._is_apply_paused = self._is_apply_paused, is_paused
         if was_paused and not is_paused:
             self._wake()
@@ -394,8 +397,8 @@ class Engine:
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._forwarding.queue:
-            # A follower normally delays applying entries while a sync runs. Disable that here: this round may start the
-            # next sync at once, so a busy follower would fall behind.
+            # A follower normally delays applying entries while a sync runs. On a busy follower, this round starts the
+            # next sync at once, so the delay would repeat and the follower would fall behind. So disable it here.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
@@ -417,7 +420,8 @@ class Engine:
         # If this node is the leader, this call also queues the proposals of its own clients for step 2.
         self._forwarding.update_leadership()
         if has_applied:
-            # This counts the queued proposals, so ``update_leadership`` must have queued them first.
+            # ``note_responded`` treats later proposals as the clients' next requests. So it must come after
+            # ``update_leadership``, which queues the proposals that have already arrived.
             self._group_commit.note_responded()
         if self.transfer.transferee:
             # Advancing can end the leadership transfer, so ``transferee`` is checked again below.
@@ -541,9 +545,9 @@ class Engine:
                 self.consensus.replication.await_commit(node, index)
 
     def _can_apply(self) -> bool:
-        """Return False if applying is paused, or if the next entry must first be read from disk.
+        """Return whether the next entry can be applied now: the entry is in memory, and applying is not paused.
 
-        In both cases, the engine is woken when it can continue.
+        After a result of False, the engine is woken when the entry has been read from disk, or the pause has ended.
         """
         return not self._is_apply_paused and self._disk.memory.request(self._applier.index + 1)
 

@@ -187,7 +187,7 @@ class MemberStatuses:
                 "version": VERSION,
                 "clock": self._clocks.status_fields(),
                 "held": self._rollback_detector.status_fields(),  # the durable end of the log
-                # The receiver stores this as ``PeerStatus.max_format``.
+                # The newest log format that this node can read. The receiver stores it as ``PeerStatus.max_format``.
                 "reads": self._engine.max_log_format,
                 "full": self.is_full,
                 "disk_stalled": self.disk_stalled,
@@ -267,7 +267,7 @@ class MemberStatuses:
         )
 
     def has_disk_space(self, peer: str) -> bool:
-        """Return False if the member's last report says that its disk is full."""
+        """Return whether a member has disk space, according to its last report. Without a report, assume so."""
         report = self._reports.get(peer)
         return report is None or not report.is_full
 

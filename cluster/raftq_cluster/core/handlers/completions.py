@@ -66,7 +66,8 @@ def run(
     for row in outcome.changed:
         if row.at <= state.now_ms and is_completion(requested.changes[positions[row.id]]):
             task = state.tasks.get(row.id)
-            # Free the key only if the task has really ended. It has not if it was dead-lettered, or in a dry run.
+            # Free the key only if the task has really ended. A dead-lettered task keeps its key, and so does a task in
+            # a dry run.
             if task is not None and task.has_ended():
                 endings.free_key(state, task)
     if not deleted:
@@ -104,9 +105,9 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         return op.Change(change.id, _NO_VERSION)
     asked = op.ChangeOptions(*change.options)
     if task.is_cancelled():
-        # The worker may not have noticed the cancellation, because a renewal gave it the current version. Any other
-        # writes in its request, such as inserts, assume that the completion is accepted. So if there are such writes,
-        # force a version conflict.
+        # The job is cancelled, so release it instead of completing it. The worker may be unaware of the cancellation,
+        # so its request may have other writes, such as inserts, that assume success. If so, force a version conflict,
+        # which rejects those writes too.
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
         return op.Change(
@@ -130,8 +131,8 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """Return a completion as a move to the task's done queue, or to its dead-letter queue after an error.
 
-    A completion can also become a delete or a release. A caller that may make this move, and has the permission
-    ``change``, may do those too.
+    Permissions are checked against this move, even if the completion ends up as a delete or a release. The permissions
+    for the move, together with ``change``, cover those cases too.
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:

@@ -121,7 +121,8 @@ class _PartChecker:
     def check_set(self, part: str, position: int, namespace: str, key: str, version: int) -> None:
         """Check that a doc set exists and has this version.
 
-        Also check that no other claimant holds the set, unless ``part`` is ``DOC_DEPEND``, which writes nothing.
+        If ``part`` writes to the set, also check that the set is free or held by the caller. Every part writes, except
+        ``DOC_DEPEND``.
         """
         doc_set = self._store.set_of(namespace, key)
         if doc_set is None:
@@ -256,7 +257,7 @@ def _existing_doc(store: DocStore, namespace: str, id_: str) -> Doc:
 
 
 def _lease_end_ms(arrival: int, ms: int, now_ms: int) -> int:
-    """Return when the lease that a write requests ends. Any mode but ``LEASE`` or ``HOLD_UNTIL`` releases the set."""
+    """Return the end time of the lease that a write requests, or ``_RELEASED`` if it requests no lease."""
     if arrival == op.LEASE:
         return now_ms + ms
     return ms if arrival == dialect.HOLD_UNTIL else _RELEASED

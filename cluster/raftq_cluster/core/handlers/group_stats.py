@@ -14,7 +14,10 @@ MAX_SCANNED: Final = 2_000
 
 
 def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
-    """Return the groups with the most ready or retrying tasks. Their statistics are read after the scan."""
+    """Return the statistics of the groups that have the most ready or retrying tasks.
+
+    The groups are ranked in batches first, so the statistics can be newer than the ranking.
+    """
     if query.group is not None:
         return [_stats(state, query.queue, query.group)]
     queue = state.queues.get(query.queue)

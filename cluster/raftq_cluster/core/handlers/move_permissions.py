@@ -130,8 +130,9 @@ def _of_move(
     else:
         if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
-        # A task that enters an app with its old value may carry a job header, which the app's workers trust. The header
-        # may be on disk, where it cannot be inspected, so always require the permissions for one.
+        # A task that moves into an app's queue with its old value may carry a job header, which the app's workers
+        # trust. The header may be on disk, where it cannot be inspected. So assume that there is a header, and require
+        # the permissions in ``_TRUSTED``.
         if has_logs or is_child or (keeps_value and _enters_app(row, destination, facts)):
             yield from [(permission, destination) for permission in _TRUSTED]
         if gets_logs or (has_logs and row.kind == WORKFLOW):
@@ -160,8 +161,8 @@ def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
 def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str) -> bool:
     """Return whether a move that sets an error may set ``origin``, which makes the task a dead letter.
 
-    If not, the task arrives as an ordinary task with that error. The move is not refused, because EntroQ's clients send
-    a task's last error with every change.
+    After False, the move still succeeds, but the task arrives as an ordinary task with that error. Refusing the move
+    would break EntroQ's clients, which send a task's last error with every change.
     """
     stays = work_queue_of(destination) == work_queue_of(row.queue)
     if stays or not _enters_app(row, destination, facts_of(state)):

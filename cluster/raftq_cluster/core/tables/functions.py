@@ -53,7 +53,8 @@ class Function(NamedTuple):
     history_ms: int
     # The function's worker pool, or "" for the default pool. The state machine only reports this value in queries.
     pool: str = ""
-    # ``FROM_CODE`` if the function's implementation has declared it, or ``FROM_STUB`` if only a caller's stub has.
+    # Who declared the function: ``FROM_CODE`` for its implementation, or ``FROM_STUB`` for a caller that has only a
+    # stub.
     source: int = FROM_CODE
     # The timeout of one attempt, or 0 for none. The state machine reports the timeout, but does not enforce it.
     timeout_ms: int = 0
@@ -64,8 +65,9 @@ def with_defaults(
 ) -> tuple[int, OptionalTuple]:
     """Return the kind and the optional fields of a new task, with the defaults of ``function`` applied.
 
-    ``by`` says where the insert's own options come from, such as ``FROM_STUB`` or ``FROM_CODE``. The function's
-    ``keep_ms`` and ``expires_ms`` apply only if their source ranks higher.
+    ``by`` says where the insert's own options come from. The function's ``keep_ms`` and ``expires_ms`` apply only if
+    ``function.source`` ranks higher than ``by``. For example, the implementation (``FROM_CODE``) ranks higher than a
+    caller's stub (``FROM_STUB``).
     """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:

@@ -58,7 +58,7 @@ class Timers:
             self._sort(number)
 
     def _add_to_sorted_or_new(self, number: int, task: Task) -> None:
-        """Add a task to the sorted bucket ``number``, or create the bucket if it does not exist."""
+        """Add a task to bucket ``number``, which must be either sorted or missing. A missing bucket is created."""
         if number in self._sorted:
             self._sorted[number].add(task)
             return
@@ -107,8 +107,8 @@ class Timers:
                 queue = task.queue
                 old_pos = task.pos
                 queue.unindex_delayed(task)
-                # If the caller adds the task to the timers again, it is in ``queue.waiting`` twice until the removal
-                # below.
+                # The caller may pass the task to ``add`` again, which gives it a second position in ``queue.waiting``.
+                # So remove the task by its old position afterwards.
                 yield task
                 queue.waiting.remove(old_pos)
 

@@ -15,7 +15,10 @@ def add_links(state: State, task: Task) -> None:
 
 
 def drop_links(state: State, task: Task) -> None:
-    """Remove all of a task's dependencies. Call ``State.save`` first, for snapshots in progress."""
+    """Remove all of a task's dependencies.
+
+    Call ``State.save`` first, so that a snapshot in progress still gets the unchanged task.
+    """
     after, task.shared.after = task.shared.after or (), None
     for id_ in after:
         state.links.remove(id_, task)
@@ -45,7 +48,8 @@ def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
     if not own.after_needs or own.cancelled:
         return
     if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
-        # Do not cancel: the failed task is an earlier task with the same key, which only had to stop, not to succeed.
+        # The failed task is the dependent's predecessor with the same key. The dependent only waited for it to stop
+        # running, so the failure is no reason to cancel the dependent.
         return
     state.save(dependent)
     reason = f"its dependency {failure.id} {failure.how}"

@@ -1,8 +1,11 @@
 """Add deadlines and limits to aiohttp's connections.
 
-aiohttp parses requests and sends responses. This module adds a deadline for the headers, one for clients that do not
-read their response, and refusals as problem documents. It counts the connection's buffers against the node's limits on
-memory, and hands a connection that begins with HTTP/2 over to gRPC. It knows nothing about routes.
+aiohttp parses requests and sends responses. This module knows nothing about routes, and adds the following:
+
+- Deadlines for a client to send its headers, and to read its response.
+- Error responses in the form of problem documents (JSON).
+- Counting the connection's buffers against the node's memory limits.
+- Handing a connection that begins with HTTP/2 over to gRPC.
 """
 
 import asyncio
@@ -220,7 +223,7 @@ class Connection(web.RequestHandler):
         return refused
 
     def request_started(self, body: StreamReader) -> None:
-        """Remove the deadline, because from now on the peer waits for the node."""
+        """Mark the connection as busy, and remove the client's deadline, because it is the node's turn to respond."""
         self.state = BUSY
         self.deadline = _NEVER
         self._body = body

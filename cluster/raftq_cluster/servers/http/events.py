@@ -143,7 +143,8 @@ class _Stream:
     async def next_text(self, view: EventView, document: EventsRequest) -> str:
         """Wait for the next events and return their text, or a ping after ``PING_MS``.
 
-        Only the text is returned, so that the event objects are freed while a slow client reads it.
+        Returning text instead of event objects lets those objects be freed before the write, which can take long with a
+        slow client.
         """
         request = msgspec.structs.replace(document, after=self._cursor, wait_ms=PING_MS)
         try:

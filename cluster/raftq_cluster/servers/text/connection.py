@@ -232,8 +232,8 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
-        # ``_may_start`` need not be checked here, because the connection stops reading when it returns False. The
-        # exception is while a large request is in flight, so check ``_large_bytes``.
+        # Normally the connection stops reading when ``_may_start`` is False, so requests that get here may start. But
+        # it keeps reading while a large request is in flight, so check for that case (``_large_bytes``).
         can_start = self._rate_limit is None and not (self._pending or self._large_bytes)
         if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)
@@ -278,8 +278,8 @@ class Connection(asyncio.Protocol):
         """
         had_tenant = self.tenant is not None
         refused = self._limits.assign_tenant(self, tenant)
-        # Restart the authentication timeout only when a valid token is lost, so that a client cannot extend the timeout
-        # by sending invalid tokens.
+        # Restart the deadline for authentication only if the client was authenticated before this call. Otherwise a
+        # client could extend the deadline forever by sending invalid tokens.
         if had_tenant and self.tenant is None:
             self._deadlines.expect_token(self._loop.time())
         self._transfer_counts_to_tenant()
@@ -364,7 +364,8 @@ class Connection(asyncio.Protocol):
         """Update the count of unanswered request bytes. Return a refusal if it would exceed the shared limit."""
         held_bytes = self._parser.held_bytes + self._pending_bytes + self._session.in_flight_bytes
         held_bytes += self._large_bytes
-        # Round down, so that small requests avoid the cost of updating the memory quota that connections share.
+        # Round down, so that small requests usually leave the count unchanged. That saves a costly update of the memory
+        # quota that connections share.
         held_bytes -= held_bytes % COUNTED_BYTES
         return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
 

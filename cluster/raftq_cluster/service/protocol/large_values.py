@@ -32,8 +32,8 @@ _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
-# How many items at the start of each list have their values exempted from ``max_envelope_bytes``. Any further items
-# count against that limit with their full size.
+# ``max_envelope_bytes`` limits the size of a request without its values. Values are subtracted only for this many items
+# of each list. Any further items count against the limit with their full size.
 _COUNTED_PARTS: Final = 1_000
 
 NO_ROOM: Final = NotDone(

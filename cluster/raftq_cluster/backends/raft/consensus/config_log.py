@@ -74,7 +74,7 @@ class ConfigLog:
 
     @property
     def config_index(self) -> int:
-        """The log index of the current member list; at most the snapshot's index if it came from there."""
+        """The log index of the current member list. For a list from a snapshot, at most the snapshot's index."""
         return self._lists[-1].log_index
 
     @property

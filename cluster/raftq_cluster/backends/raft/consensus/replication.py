@@ -104,7 +104,7 @@ class Replication:
         self._send = send
         self._snapshots = snapshots
         self._peers: dict[str, Progress] = {}
-        # The deadline for sending followers a new commit index that no append has carried yet.
+        # When the followers must be sent the new commit index in a separate message, unless an append carries it first.
         self.notice_due_s = NEVER_S
 
     def begin(self, peers: Iterable[str], is_up: Callable[[str], bool], now_s: float) -> None:
@@ -274,7 +274,8 @@ class Replication:
     def _is_window_open(self, progress: Progress) -> bool:
         in_flight = progress.next - progress.match - 1
         if progress.state == PROBE:  # only one append with entries may be in flight
-            # ``sent_bytes`` is 0 until the probe is sent: ``rewind`` resets it, and entries are never empty.
+            # The window is open until that append is sent. ``sent_bytes`` is 0 exactly until then, because
+            # ``rewind`` resets it and entries are never empty.
             return progress.sent_bytes == 0
         return in_flight < WINDOW_ENTRIES and progress.sent_bytes < WINDOW_BYTES
 

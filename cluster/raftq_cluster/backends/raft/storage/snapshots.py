@@ -275,10 +275,12 @@ class Attachments(Protocol):
 class ReceivedSnapshot:
     """A snapshot that is arriving from another node. Each chunk is followed by its tasks' values.
 
-    ``write`` only buffers bytes, on the event loop. The other methods check and store them. They block, and may run in
-    another thread: ``sync`` while more is written, then ``open`` and ``publish``. They raise ``CorruptError`` if the
-    bytes are not the announced snapshot, ``UnsupportedFormatError``, ``StorageFullError``, ``StorageFailedError``, and
-    the errors of ``attachments``. Call ``abort`` then.
+    ``write`` only buffers bytes, on the event loop. The other methods check and store the bytes. They block, and may
+    run in another thread. Call ``sync`` during the transfer, and ``open`` and ``publish`` at its end.
+
+    Those three methods raise ``CorruptError`` if the bytes are not the announced snapshot. They can also raise
+    ``UnsupportedFormatError``, ``StorageFullError``, ``StorageFailedError``, and the errors of ``attachments``. After
+    any error, call ``abort``.
     """
 
     def __init__(
@@ -373,8 +375,8 @@ class ReceivedSnapshot:
     def publish(self) -> None:
         """Sync the file and rename it to its final name. Write nothing afterwards."""
         writer = self._complete()
-        # Set the flag first. Even after a disk error the file may have been renamed, so ``abort`` must not delete its
-        # values.
+        # Set the flag before the rename, because the rename may take effect even if it reports a disk error. The flag
+        # keeps ``abort`` from deleting the value files that the renamed snapshot needs.
         self._is_published = True
         try:
             writer.publish()

@@ -93,7 +93,8 @@ class InboundConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._hello: Hello | None = None
-        # The shard credentials at the handshake. ``ShardGate.watch`` closes the connection if they change.
+        # The credentials for connections between shards, as they were during the handshake. ``ShardGate.watch`` closes
+        # the connection if they change later.
         self._shard_credentials: object = None
         self._secret = b""  # the cluster secret, if the handshake uses it
         self._signer: FrameSigner | None = None
