@@ -44,9 +44,9 @@ class Resource(Generic[T]):
         while (opened := self._opened.get(os.getpid())) is None:
             errors: list[BaseException] = []
             thread = threading.Thread(target=self._try_to_open, args=(errors,), daemon=True)
-            # A helper thread opens the resource, so that interrupting the job does not interrupt the opening. The main
-            # thread opens it directly: the worker never interrupts the main thread, and a helper could deadlock on an
-            # import lock that the main thread holds.
+            # Open the resource in a helper thread, so that interrupting the job does not interrupt the opening. But if
+            # the caller is the main thread, open it directly: the worker never interrupts the main thread, and a helper
+            # could deadlock on an import lock that the main thread holds.
             if threading.current_thread() is threading.main_thread():
                 self._try_to_open(errors)
             else:

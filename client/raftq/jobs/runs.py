@@ -184,8 +184,9 @@ class Run:
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.
 
-        The result of a job without ``keep`` may have been truncated for the history. Such a job is deleted explicitly,
-        because completing it could keep that truncated result for readers.
+        A job without ``keep`` sends its result only for the job history, possibly truncated. Its task is therefore
+        deleted instead of marked as complete. A completed task might be kept, and clients would then read the truncated
+        result as the real one.
         """
         ending = None
         if self._is_kept:

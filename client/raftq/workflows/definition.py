@@ -229,8 +229,8 @@ class WorkflowSpec(JobSpec):
         # ``start.parents`` has the results of the jobs that were passed as arguments. Copy them, because the body may
         # change them before the start event is stored.
         parents = deepcopy(start.parents)
-        # A job that is passed as an argument may be decoded as several types, and the journal records the validated
-        # value for each. The records name a type by number, so that they stay valid if its class is renamed.
+        # The same job can be passed to parameters of different types, and the journal records its validated result once
+        # per type. This dict numbers each job's types. The journal uses the numbers, so a class can be renamed safely.
         types: dict[str, dict[str, int]] = {}
 
         def decode(type_: Any, value: Any) -> Any:

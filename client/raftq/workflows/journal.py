@@ -31,8 +31,9 @@ from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
-# A journal entry takes events until their size exceeds this limit, so its last event may be as large as any value. The
-# entry still fits, because a node accepts entries of up to 1 MiB more than its limit for one value.
+# Events are added to a journal entry until their total size exceeds this limit. So an entry can hold this many bytes
+# plus one value of the maximum size. A node accepts that, because its limit for an entry is 1 MiB above that for a
+# value.
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
 # How long an append is retried while the store is full. Then the worker releases the workflow.
 FULL_STORE_WAIT_S: Final = 10.0
@@ -82,7 +83,8 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
     """Return the encoded journal entries of ``page`` and of all following pages, which are fetched here."""
     texts: list[Raw] = []
     while True:
-        # If a page begins at the journal's start, the workflow may have restarted. So drop the entries read so far.
+        # A workflow that restarts between two pages gets a new journal, and the next page begins at its start. In that
+        # case, drop the entries that were read from the old journal.
         if page.position == page.start:
             texts.clear()
         texts += [record.value or Raw() for record in page.records]
@@ -168,10 +170,7 @@ class Journal:
         return [wire.decode_entry(text) for text in texts], messages
 
     def ends_with_large_entry(self) -> bool:
-        """Return whether the journal ends with a large entry from this claim.
-
-        Return False if a further entry is waiting to be stored by the claim's final commit.
-        """
+        """Return whether this claim's last journal entry is already stored, and exceeds ``MAX_PAYLOAD_BYTES``."""
         return self._deferred is None and len(self._last_text) > wire.MAX_PAYLOAD_BYTES
 
     def bookmark(self) -> Bookmark | None:
@@ -275,10 +274,11 @@ class Journal:
                 self.unstored_attempts.pop(event.number, None)
 
     async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
-        """Commit an entry with the task's new progress, if any. Return the error, or None.
+        """Commit a journal entry together with the task's new progress report, if any. Return the error, or None.
 
-        If the store has no room for the progress, commit the entry without it. An entry with a reply to an update fails
-        instead, because the update's sender must be able to read the progress as soon as it has the reply.
+        If the store has no room for the progress, the entry is committed without the progress. The exception is an
+        entry that replies to a client's update request. Such an entry fails, because the client must be able to read
+        the progress as soon as it has the reply.
         """
         error: Exception | None = None
 
@@ -376,8 +376,8 @@ class Journal:
                 # The store is full. Retry the cancellation without its journal entry, which would need space.
                 return self.completion(ending)
             if isinstance(error, DependencyError) and ending.kind != "released":
-                # A workflow cannot end if a signal has arrived since its last read. So refuse further signals, or a
-                # steady stream of them could keep it from ever ending.
+                # The node refuses to end a workflow if a signal has arrived since the worker last read the inbox. A
+                # steady stream of signals could thus keep the workflow from ever ending, so stop accepting signals.
                 self.only_signals = ()
             await self.append(draft)
         elif isinstance(error, Overloaded):

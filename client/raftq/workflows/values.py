@@ -23,7 +23,8 @@ _OUTLINE_DEPTH: Final = 3
 _OUTLINE_KEYS: Final = 20
 _OUTLINE_ITEMS: Final = 3
 _OUTLINE_CHARS: Final = 60
-# One journal entry can hold the outlines of many calls, so each outline must be small for the entry to fit.
+# The size limit of an outline, the shortened form of a call's arguments. The limit is low because the outlines of many
+# calls must fit into one journal entry.
 _OUTLINE_BYTES: Final = 1_000
 
 
@@ -52,7 +53,8 @@ def _outline(value: Any, depth: int) -> Any:
         return _outline_text(value)
     if isinstance(value, dict):
         if not depth or len(value) > _OUTLINE_KEYS:
-            # An empty outline matches any object, so new code can add a field without failing the replay.
+            # Omit all fields. A replay compares only the fields that both the old and the new outline have, so ``{}``
+            # matches any dict, even if new code has added a field.
             return {}
         return {_outline(key, 0): _outline(item, depth - 1) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -123,7 +125,7 @@ def to_raw(value: object, max_bytes: int | None = None) -> Raw:
     """Encode a value as JSON text, and check that a journal entry can store it.
 
     Raises:
-        TooLarge: the text exceeds ``max_bytes``, which is for arguments and results, or else ``MAX_PAYLOAD_BYTES``.
+        TooLarge: the text exceeds ``max_bytes``. If that is None, the limit is ``MAX_PAYLOAD_BYTES``.
         InvalidRequest: the value contains NaN, or exceeds ``MAX_PAYLOAD_NESTING``.
     """
     text = encode_payload(value) if max_bytes is None else encode_json(value, max_bytes)

@@ -146,7 +146,8 @@ class Service:
         history: the job history of the same backend; the service stops it. Default: one in memory.
     """
 
-    # This class serves clients directly only on a node without tokens, where all clients count as one tenant.
+    # The tenant whose quotas requests count against. Without access tokens, all clients share the tenant ``NO_TOKEN``.
+    # With tokens, clients use ``AuthorizedService`` instead of calling this class directly.
     tenant: str = NO_TOKEN
     shards: Shards | None = None  # set by the subclass ``ShardedService``
 
@@ -231,7 +232,7 @@ class Service:
         self._feed.set_outage(outage)
 
     def drain(self) -> None:
-        """Refuse new operations from now on, and end all waiting requests. Idempotent."""
+        """Prepare for shutdown: refuse all new operations, and end all waiting requests. Idempotent."""
         self.shared.is_stopping = True
         self.end_waits()
         self._feed.close()

@@ -77,7 +77,11 @@ class Forward:
     This is off for most verbs, because a program would mistake a partial result for a complete one.
     """
     writes: bool = False
-    """Whether the verb changes something, so that the failure of one shard makes the outcome unknown."""
+    """Whether the verb changes data.
+
+    If such a request gets a retryable error from one shard, other shards may already have applied it. So the client is
+    told that the outcome is unknown.
+    """
     follows_log: bool = False
     """Whether the request has a cursor in one shard's log. If so, only the first matching shard is asked."""
 
@@ -113,8 +117,8 @@ def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
     # Do not truncate a paged result to the limit. The shard's cursor points past all its tasks, so the next page would
     # skip the dropped tasks.
     limit = None if is_paged else request.limit
-    # Take the first cursor, because at most one shard returns one. A request by ids has no pages, and the dependents of
-    # a task are all in that task's shard.
+    # Use the first cursor found, because at most one shard returns a cursor. A lookup by ids is never paged. A listing
+    # of a task's dependents is paged, but all dependents are in that task's shard.
     cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=found[:limit], next=cursor)
 

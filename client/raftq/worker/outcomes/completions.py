@@ -1,12 +1,13 @@
 """Describe what a worker commits at the end of a run: a :class:`Completion`. Pure.
 
 A completion is the modification that ends the worker's hold on its task, together with whatever else the handler wants
-to change. This module builds those that only release the task; ``retry_policy`` builds those for results and failures.
+to change. This module builds the completions that only release the task. ``retry_policy`` builds the completions for
+results and failures.
 
-The task can change between the choice of a completion and its commit, so the worker adapts it just before sending:
+The task can change after a completion was built, so the worker adapts the completion just before sending it:
 
-    a renewal has bumped the task's version        ``Completion.for_version``
-    another client has cancelled the task          ``release_cancelled``
+- If a lease renewal has increased the task's version, the worker calls ``Completion.for_version``.
+- If another client has cancelled the task, the worker calls ``release_cancelled``.
 """
 
 from dataclasses import dataclass, fields, replace

@@ -48,7 +48,8 @@ class Batch:
         self.must_be_logged = False
         # The timestamp is 0, because the database assigns the entry's time.
         self.entry = encode_entry(0, seed, segments)
-        # The values to insert into the table ``value``, by row id. Only a ``VALUES`` entry has any.
+        # Large task values to insert into the table ``value``, by row id. Only a batch whose log entry is of the kind
+        # ``VALUES`` has such values.
         self.values: dict[int, bytes] = {}
         # None while the batch is certainly not in the log. Otherwise the batch may be in the log, somewhere after this
         # log index. ``backend.py`` sets the index when it first sends the batch.

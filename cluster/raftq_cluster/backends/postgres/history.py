@@ -79,8 +79,8 @@ class PostgresHistory:
 
 def _locked(generator: _SqlGenerator[T], position: Position | None) -> _SqlGenerator[tuple[T, int]]:
     """Wrap ``generator`` so that it runs under the history's write lock. Return its result and the history's size."""
-    # Do not wait for standbys, so that one that is down cannot block the history. Rows that a failover loses show up as
-    # a gap in the history.
+    # Commit without waiting for PostgreSQL's standby servers, because an unreachable standby would block the write. If
+    # a failover then loses rows, they show up as a gap in the history.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
     if position is not None:

@@ -31,12 +31,13 @@ MAX_TASKS: Final = 1_000
 MAX_BYTES: Final = 4 * 2**20  # a batch takes no more tasks once its total size reaches this
 # The database stops scanning for a batch after this time, even if it has found no task.
 MAX_SCAN_MS: Final = 100
-# How often the node reads the inbox even if nothing is inserted. Each such pass keeps the checks for new tasks cheap,
-# because they can then skip the rows of transactions that are still open.
+# How often the node reads the inbox even if nothing is inserted. Between two reads, each check for new tasks scans the
+# rows of all transactions that began since the last read, even uncommitted ones. Frequent reads keep that scan short.
 PASS_S: Final = 1.0
 # The interval between sweeps, which are scans of the whole inbox table.
 SWEEP_S: Final = 5.0
-# If a sweep's read finds no task, the next sweep is delayed by this multiple of its duration, to limit wasted work.
+# If a read during a sweep finds no task, the next sweep is postponed by this multiple of the read's duration. That
+# limits the time spent on useless scans.
 _SWEEP_COST_FACTOR: Final = 10
 _HIGHEST_KEY: Final = b"\xff" * 16
 # The length prefix of each encoded task in a log entry of inbox tasks.
@@ -79,7 +80,7 @@ class Inbox:
         self._validator = validator
         self._cursor = Cursor()
         self._next_pass_s = self._next_sweep_s = 0.0
-        # The queue name prefixes that are over their storage quota, so that their tasks stay in the inbox.
+        # The queue name prefixes that are over their storage quota. Their tasks are left in the inbox.
         self.held_prefixes: set[str] = set()
         self.passes = 0  # the number of completed passes
         # True if the inbox may have unread rows, so that the node should read a batch without waiting for a timer.

@@ -36,9 +36,9 @@ _PARTS_PER_STATEMENT: Final = 8
 # A snapshot is due when replaying the log would take longer than both this time and three times the duration of the
 # last snapshot write.
 REPLAY_S: Final = 2.0
-# The threshold for two more snapshot triggers. First, the log has grown by this many bytes, and by twice the size of a
-# snapshot. Second, this many bytes of the table ``value``, and at least half of it, are unused. Only a snapshot frees
-# unused values.
+# A snapshot is also due in these two cases:
+# - The log has grown by this many bytes, and by twice the size of a snapshot.
+# - Unused values, which only a snapshot frees, take up this many bytes and at least half of the table ``value``.
 LOG_BYTES: Final = 64 * 2**20
 _RECORD_BYTES: Final = 100  # estimated size of a task in a snapshot, without its value
 IDS_PER_STATEMENT: Final = 10_000
@@ -57,7 +57,8 @@ DELETE FROM {schema}.snapshot WHERE index = (SELECT max(index) FROM {schema}.sna
 """
 _PART_COUNT: Final = "SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot"
 _NEWEST: Final = "SELECT coalesce(max(index), 0) FROM {schema}.snapshot"
-# Deletes the log entries before index $1. The huge byte limit ensures that all later entries are kept.
+# Deletes the log entries before index $1. The arguments of ``compact`` say how many entries and how many bytes to keep
+# before the snapshot. The byte limit, 2**62, is so high that only the number of entries matters.
 _COMPACT_BEFORE: Final = (
     "SELECT {schema}.compact((SELECT max(index) FROM {schema}.snapshot) - $1, 1::bigint << 62)"
 )
@@ -147,7 +148,8 @@ class SnapshotWriter:
         self._log_bytes = 0  # size of the entries since the last snapshot
         # The highest ``Machine.stored_bytes`` (size of the values in the table ``value``) since the last snapshot.
         self._peak_stored_bytes = 0
-        # The log index that a snapshot must reach in order to free the many values that have become unused.
+        # The log index at which this node last found many stored values unused. Freeing those values needs a snapshot
+        # at this index or later.
         self._needed_index = 0
         self._latest_index = 0  # log index of the latest snapshot that this node knows
         self._is_requested = False
@@ -253,9 +255,9 @@ class SnapshotWriter:
                 connection.close()
 
     async def _prepare_write(self, connection: Connection, position: Position) -> bool:
-        """Take the snapshot lock and return True.
+        """Try to take the snapshot lock, and return whether this node should write its snapshot.
 
-        Return False instead if another node is writing a snapshot, or has written one that this node did not know of.
+        The write is skipped if another node holds the lock, or has meanwhile written a recent enough snapshot.
         """
         schema = self._schema
         if not await connection.fetchval(_LOCK.format(schema=schema)):

@@ -11,7 +11,7 @@ class Disk(Log, Protocol):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether there are unsynced writes. The engine reads this only while no sync is running."""
+        """Whether there are unsynced writes. The engine never reads this property during a sync."""
         ...
 
     def begin_sync(self, done: Callable[[Exception | None], None]) -> None:

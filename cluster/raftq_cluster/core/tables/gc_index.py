@@ -1,20 +1,16 @@
-"""Find queues and namespaces by the time from which their contents can be deleted (``gc=`` in their names).
+"""An index of queues and namespaces by their *gc time*, after which their contents can be garbage collected.
 
-Names are in buckets of about 17 minutes, so adding and removing one takes constant time. The order within a bucket can
-differ between nodes. That is safe, because only the leader reads the index, and then logs the names that it has found.
+The gc time is part of the name, as in ``/replies/gc=2026-01-01T00:00:00Z``. Names are grouped by gc time into buckets
+of about 17 minutes, so adding or removing a name takes constant time. The order within a bucket can differ between
+nodes. That is safe, because only the leader reads the index, and then logs the names that it has found.
 
 One query must not block the node, so it examines only one window of ``MAX_SCANNED`` names. The next query examines
 the next window, and after the last window a new pass begins. Queries cannot always begin at the start, because a queue
 whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
 
-A window of namespaces can have too many sets of docs for one query. So ``handlers/queue_gc`` divides those into windows
-too, and moves on to the next window of sets only with each pass. With two windows of each kind:
-
-    query                   0  1  2  3
-    window of namespaces    0  1  0  1
-    window of their sets    0  0  1  1
-
-If both moved on with each query, the second window of sets in the first window of namespaces would never be examined.
+The namespaces in one window can contain too many doc sets for one query. So ``handlers/queue_gc`` divides the doc sets
+into windows too. The first pass over the namespaces examines their first window of doc sets, the second pass their
+second window, and so on. If both kinds of window advanced with each query, some combinations would never be examined.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -71,10 +67,10 @@ class GcIndex:
             del self._numbers[bisect_left(self._numbers, number)]
 
     def due(self, now_ms: int, query_number: int) -> tuple[list[str], int]:
-        """Return the names whose gc time has come, from one window of ``MAX_SCANNED`` names.
+        """Return names of queues or namespaces that are due for garbage collection, and the number of completed passes.
 
-        ``query_number`` selects the window, and the caller increases it with each query. The second result is how many
-        times the earlier queries have gone through all windows.
+        Each call examines one window of at most ``MAX_SCANNED`` names. The caller increments ``query_number`` to get
+        the next window. A pass is complete when all windows have been examined.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]

@@ -1,12 +1,14 @@
 """Store the outcome for an idempotency key in little memory, so that a retry gets the same response.
 
-An outcome is stored as its kind, a number for its class, and a tuple of its fields, also in snapshots. Most fields are
-lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a column
-with equal items is stored as one item. That takes about 60 bytes for each row instead of 350:
+An outcome is stored as a number that identifies its class (its *kind*), and a tuple of its fields. Snapshots use the
+same form. Most fields are lists of rows, and a large request can have a thousand almost equal rows. So a list is stored
+by columns, and a column whose items are all equal is reduced to one item. A row then takes about 60 bytes instead of
+350. For example:
 
-    no row          ()
-    one row         ("a", 1, "/mail")
-    several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
+    List of rows                              Stored form
+    []                                        ()
+    [("a", 1, "/mail")]                       ("a", 1, "/mail")
+    [("a", 1, "/mail"), ("b", 1, "/mail")]    (("a", "b"), 1, "/mail")
 
 The first column is never reduced to one item. So a reader can tell several rows from one row by whether the first item
 is a tuple. Because a tuple always means a column, no field of a row may be a tuple. ``TaskRow.optional`` is therefore
@@ -25,7 +27,8 @@ _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
 _ITEM_BYTES: Final = 40  # estimated memory of one value in a column
 _FAILED_BYTES: Final = 200  # estimated memory of one failed part of a refusal
 _NO_VALUE: Final = (b"",)
-# Stored instead of a task's error text, so that the response to a retry can tell which rows had an error.
+# To save memory, a stored outcome has this placeholder instead of each task's error text. When the request is retried,
+# ``handlers/idempotency`` replaces the placeholder with the real text, taken from the request or from the task.
 _OMITTED: Final = "?"
 
 Fields: TypeAlias = tuple[Any, ...]

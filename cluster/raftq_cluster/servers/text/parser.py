@@ -61,9 +61,9 @@ _NUL: Final = b"\x00"
 _CR: Final = b"\r"
 _ACK: Final = b"ack"
 _DEQ: Final = b"deq"
-# The verbs that declare the length of a body: RID VERB NAME LEN BODY.
+# The verbs whose requests state the length of their body, as in "7 enq /mail 5 hello" (7 is the request id).
 _COUNTED: Final = frozenset({b"enq", b"call"})
-# The verbs that act on a claimed task and have the form RID VERB QUEUE ID.
+# The verbs that take a queue and the id of a claimed task, as in "8 ack /mail 41".
 _SETTLING: Final = frozenset({_ACK, b"touch"})
 _LINE_VERBS: Final = frozenset({_DEQ, _ACK, b"touch", b"nack", b"stats", b"ping", b"auth", b"help"})
 _USAGE_ERRORS: Final = {
@@ -74,8 +74,8 @@ _USAGE_ERRORS: Final = {
 _RID = re.compile(rb"(\d+)(?: |$)")
 # TaskQ accepts any byte in place of the space after its three verbs (such as "enqX"), so this parser does too.
 _VERB = re.compile(rb"(?:(enq|deq|ack)(?:.|$)|([a-z]+)(?: |$))")
-# Groups: RID, "enq", "call", NAME, the sign of LEN, the digits of LEN.
-# The pattern is unambiguous, so that input that does not match cannot cause excessive backtracking.
+# Matches a request up to its body, such as "7 enq /mail 5 ". The groups are the request id, "enq", "call", the name,
+# and the sign and the digits of the body's length. The pattern is unambiguous, which rules out excessive backtracking.
 _COUNTED_HEAD = re.compile(rb"(\d+) (?:(enq).|(call) )([^ ]*) ([+-]?)(\d+) ")
 _LEN_GROUP: Final = 6
 

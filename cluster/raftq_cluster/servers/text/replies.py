@@ -38,8 +38,9 @@ _log = structlog.get_logger(__name__)
 class AckEnding:
     """The last byte of the ``acked`` replies of one connection: ``LINE_END`` or ``SPACE``.
 
-    TaskQ's Go client needs ``SPACE``. The node may recognise that client only while an ``ack`` is already in progress,
-    so the byte is kept in a mutable object, and read when the reply is written.
+    TaskQ's Go client needs ``SPACE``. The node recognises that client by a NUL byte that it sends after an ``ack``.
+    That NUL can arrive after the node has begun to process the ``ack``. So the pending reply holds this mutable object,
+    and reads ``byte`` when the reply is written.
     """
 
     __slots__ = ("byte",)

@@ -96,8 +96,8 @@ class EventWindow:
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
         self._entries: list[tuple[int, int, int, int, bytes, _Prefixes]] = []
         self._bytes_by_prefix: dict[str, int] = {}
-        # For each queue prefix, the cursor and time of its last dropped event. Only ``MAX_TRACKED_PREFIXES`` prefixes
-        # are listed. The other prefixes have lost no event after ``_floor``.
+        # For each queue prefix, the cursor and time of its last dropped event. At most ``MAX_TRACKED_PREFIXES``
+        # prefixes are listed. For every other prefix, the window still has all events after the cursor in ``_floor``.
         self._last_dropped: dict[str, tuple[Cursor, int]] = {}
         self._floor: tuple[Cursor, int] = ((0, 0), 0)
         self.has_quotas = False

@@ -41,8 +41,9 @@ MAX_ARGUMENT_BYTES: Final = 16 << 10
 NEXT_TIMES: Final = 5
 _MAX_TRIES: Final = 20
 _MAX_SKEW_MS: Final = 10_000
-# A request that changes nothing must still store its outcome under its idempotency key. It does so with a modification
-# that fails on purpose, on a doc with one of these ids. The id tells a retry why nothing changed.
+# A request that changes nothing must still store its outcome under its idempotency key. To do so, it submits a
+# modification that fails on purpose, by requiring an impossible version of a doc. The doc has one of these two ids. The
+# stored failure includes the id, so a retry can tell whether the request was refused or had nothing to change.
 _REFUSED = "refused"
 _UNCHANGED = "unchanged"
 # Once the values in a reply reach this size, no further page of schedules is read.

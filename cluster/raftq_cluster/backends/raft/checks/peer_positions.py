@@ -5,9 +5,9 @@ members can notice that. Once a second, each node reports its term, and the last
 match the leader's log. Within that term, its log can never become shorter than this index. When the node reconnects,
 its peers compare its term and log with that report:
 
-    its term is lower                      it has lost a term, and perhaps a vote: refuse it
-    same term, and the log is shorter      it has lost entries that it has reported: refuse it
-    otherwise                              nothing is missing, or a later leader has replaced the entries: accept it
+- If its term is lower, the node is refused. It has forgotten a term, and perhaps a vote.
+- If its term is the same and its log is shorter, the node is refused. It has lost entries that it had reported.
+- Otherwise the node is accepted. Either nothing is missing, or a later leader has replaced the entries.
 
 Members are identified by the id of their data directory, not by name. This module does no I/O.
 """

@@ -138,8 +138,8 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
             return
         self._elected_term = 0
         try:
-            # Reserve space for the no-op first. Otherwise PySyncObj would hit a full disk only after it has made this
-            # node the leader.
+            # A new leader appends a no-op entry, so reserve disk space for that entry first. Otherwise PySyncObj would
+            # notice a full disk only after it has made this node the leader.
             self._log.reserve(len(_NOOP), entries=1)
         except StorageFullError:
             if not getattr(self, FIELDS["voters"]):

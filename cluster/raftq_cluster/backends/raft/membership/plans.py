@@ -1,8 +1,8 @@
 """A node's bootstrap plan: how it finds its cluster, according to its flags. Pure.
 
-    no --initial-cluster, no --join      ``Standalone``
-    --initial-cluster, perhaps --join    ``InitialCluster``
-    only --join                          ``JoinCluster``
+- ``InitialCluster`` is the plan if ``--initial-cluster`` is given, with or without ``--join``.
+- ``JoinCluster`` is the plan if only ``--join`` is given.
+- ``Standalone`` is the plan if both flags are absent.
 
 ``bootstrap`` executes the plan if the data directory is new. A directory that has a member list keeps that list.
 """

@@ -4,10 +4,12 @@ A follower packs its proposals into one message to the leader. The leader queues
 outcomes back: each node applies the log itself and responds to its own clients. ``proposals`` explains why no proposal
 is logged twice, and what happens to proposals when the leader changes.
 
-    submit               puts a client's proposal among the waiting ones
-    update_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
-    send_round           on a follower, sends them to the leader, where ``_on_forward`` puts them into ``queue``
-    _pop_proposal        gives a proposal to the applier when its entry is applied
+A proposal passes through these methods:
+
+1. ``submit`` adds it to this node's waiting proposals.
+2. On the leader, ``update_leadership`` moves it into ``queue``, from which the engine makes log entries.
+   On a follower, ``send_round`` sends it to the leader, whose ``_on_forward`` puts it into ``queue``.
+3. ``_pop_proposal`` gives it to the applier when its log entry is applied.
 
 Claims that wait for a task take another way into the log: see ``claim_sharing``.
 """
@@ -161,7 +163,7 @@ class ProposalForwarding:
                 return
 
     def _forward(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
-        """Send proposals in messages of at most ``MAX_FORWARD_BYTES``. Return False if one cannot be sent."""
+        """Send proposals in messages of at most ``MAX_FORWARD_BYTES``. Return whether all of them were sent."""
         if not proposals:
             return True
         # The next message begins with ``proposals[start]``, and has ``size`` bytes so far.

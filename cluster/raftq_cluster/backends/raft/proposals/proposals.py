@@ -7,8 +7,8 @@ never reaches the log.
 A proposal is identified by its *origin*: the process that received it from a client, and a number. The log entry
 contains the origin, so each node finds its own proposals when it applies the entry. A proposal is in one of two states:
 
-    waiting      no leader has it                          it is certainly not in the log
-    sent         it was sent to the leader of some term    it may be in the log
+- *Waiting*: no leader has the proposal, so it is certainly not in the log.
+- *Sent*: the proposal was sent to the leader of some term, so it may be in the log.
 
 Terms never decrease within a log. So once this node has applied an entry of term T, a pending proposal that was sent in
 an earlier term can never be applied. It becomes waiting again and is sent to the new leader. A proposal is never sent
@@ -293,7 +293,7 @@ class LocalProposals:
     def requeue_before_term(self, before_term: int) -> None:
         """Requeue the proposals that were sent before this term, because they can no longer be applied."""
         if not self._sent or next(iter(self._sent.values())).sent_term >= before_term:
-            # Not even the oldest sent proposal is from an earlier term, so none needs requeuing.
+            # All sent proposals are from ``before_term`` or later, because even the oldest one is.
             return
         lost = [proposal for proposal in self._sent.values() if proposal.sent_term < before_term]
         self._requeue(lost)

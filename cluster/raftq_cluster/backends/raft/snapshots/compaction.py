@@ -1,9 +1,15 @@
 """Decide when to take a snapshot, take it, and delete the log entries that it makes unnecessary.
 
-A snapshot is due when the log has grown long, the state has shrunk, value files can be freed, or the disk is nearly
-full, and also when it is cheap compared with the replay that it saves. The event loop writes the state in slices and
-serves requests between them; another thread syncs the file. A stopping node takes a last snapshot if that shortens its
-downtime. It still starts in the same way as after a crash.
+A snapshot is due in each of these cases:
+
+- The log has grown long.
+- The state has shrunk.
+- A snapshot would allow value files to be deleted.
+- The disk is nearly full.
+- A snapshot is cheap compared with replaying the log after a restart.
+- The node is stopping, and a snapshot would shorten its downtime. The next start still works as after a crash.
+
+The event loop writes the state in slices, and serves requests between them. Another thread syncs the file.
 
 The compactor also estimates the size of the next snapshot, so that new tasks leave space for it on the disk.
 """
@@ -47,9 +53,9 @@ WRITE_BYTES_PER_S: Final = 100 << 20
 # A stopping node takes a snapshot only if that saves at least this much time, compared with replaying the log at the
 # next start.
 MIN_SAVED_S: Final = 0.5
-# A snapshot is also due once it costs only a few percent of the CPU time of the operations since the last one
-# (``scripts/bench restart``). The required number of operations is the sum of three parts: a minimum, a part for each
-# task and idempotency key, and a part for their size in memory.
+# A snapshot is also due when it is cheap: so many operations were applied since the last snapshot that writing a new
+# one adds only a few percent to their CPU time (``scripts/bench restart``). The required number of operations is the
+# sum of a fixed minimum, a number per record (task or idempotency key), and one operation per so many bytes of state.
 MIN_CHEAP_OPERATIONS: Final = 10_000
 CHEAP_OPERATIONS_PER_RECORD: Final = 4
 CHEAP_BYTES_PER_OPERATION: Final = 400
@@ -101,9 +107,9 @@ class CompactionLimits(NamedTuple):
     bytes_kept: int = 8 << 20  # the limit on the total size of the ``entries_kept`` entries
     # Replaces ``bytes_kept`` while a lagging follower still needs the entries.
     bytes_lagging: int = 64 << 20
-    # Unless the disk is nearly full, a lagging follower may also hold back this multiple of the state's size in log
-    # entries. That leaves it time to receive a whole snapshot and still find the later entries in the log, provided
-    # that the transfer is faster than clients write.
+    # For a lagging follower, the log may also keep old entries up to this multiple of the state's size, unless the disk
+    # is nearly full. The follower then has time to receive a whole snapshot and still find the later entries in the
+    # log, provided that the transfer is faster than clients write.
     lagging_ratio: int = 2
     # On a nearly full disk, a snapshot is taken early, once the log has grown by this much. Compacting less would not
     # free a whole segment file.
@@ -148,17 +154,18 @@ class Compactor:
         self._last_write_s = last_bytes / WRITE_BYTES_PER_S  # CPU time to write the snapshot
         self._last_bytes = last_bytes  # the size of the snapshot's file
         self._last_value_bytes = self._value_bytes()  # size of the task values in the snapshot
-        self._last_estimate_bytes = sys.maxsize  # its size with values on disk; unknown at first
+        # The estimated size of the last snapshot plus the task values on disk; ``sys.maxsize`` until it is known.
+        self._last_estimate_bytes = sys.maxsize
         # The size of the entries that the last snapshot covers and that are still in the log.
         log = store.wal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
-        self._estimate_factor = 1.0  # real / estimated size of an earlier snapshot
+        self._estimate_factor = 1.0  # an earlier snapshot's real size divided by its estimate
 
         # The following fields decide when the next snapshot begins.
         self.next_index = self._last_index + CONSIDER_EVERY
         """The log index after which to call :meth:`consider` again. Calling it after each entry costs 5 % of CPU."""
         self.is_replaying = False
-        """True while the log is replayed at startup. Suppresses snapshots for a long log, to start sooner."""
+        """True while the log is replayed at startup. A long log then triggers no snapshot, to speed up the start."""
         self._not_before_s = 0.0  # earliest retry after a snapshot found the disk full
         self._is_disk_low = False  # less than twice ``min_disk_free_bytes`` is left
         self._is_disk_exhausted = False  # less than half of ``min_disk_free_bytes`` is left
@@ -390,9 +397,10 @@ class Compactor:
         return end is not None and end <= index
 
     def _bytes_lagging(self) -> int:
-        """Return how many bytes of old entries may be kept for a lagging follower, however small the state.
+        """Return the byte limit for old log entries that are kept for a lagging follower.
 
-        On a nearly full disk, the result is capped at a quarter of ``min_disk_free_bytes``.
+        On a nearly full disk, the result is capped at a quarter of ``min_disk_free_bytes``. The result leaves out the
+        allowance for a large state (``lagging_ratio``).
         """
         limits = self._limits
         if self._is_disk_low:
@@ -417,8 +425,8 @@ class Compactor:
         """
         written_bytes = 0 if self._writer is None else self._writer.size
         unwritten_bytes = int(self._raw_estimate_bytes() * self._estimate_factor) - written_bytes
-        # ``min_disk_free_bytes`` always stays free of new tasks, and the snapshot may use a quarter of that space. So
-        # only what the snapshot needs beyond that quarter is subtracted.
+        # New tasks always leave ``min_disk_free_bytes`` of the disk free, and the snapshot may use a quarter of that
+        # reserve. So subtract only the space that the snapshot needs beyond that quarter.
         reserved_anyway_bytes = self._limits.min_disk_free_bytes // 4
         drain_bytes = min(len(self._applier.machine.tasks) * DRAIN_BYTES, MAX_KEY_BYTES)
         return disk_free_bytes - max(0, unwritten_bytes + drain_bytes - reserved_anyway_bytes)

@@ -1,4 +1,6 @@
-"""Store the values that follow the chunks of a leader's snapshot (see ``outgoing``) in this node's own value files.
+"""Receive the on-disk task values of a leader's snapshot, and store them in this node's own value files.
+
+The leader sends each chunk of the snapshot, followed by the values that the chunk refers to (see ``outgoing``).
 
 The leader's value references are used only for each value's length and CRC. They are all replaced by local references,
 so a peer cannot make a task point to an arbitrary location on this node's disk.
@@ -49,8 +51,8 @@ class IncomingValues:
             wanted = references.in_records(records)
         except MALFORMED:
             wanted = []  # ``check_snapshot`` below raises a precise error
-        # Validate the records now, because a malformed one could later crash this node's state machine. Legitimate
-        # value references are removed first, so any other reference fails the check.
+        # Validate the records now, because a malformed one could later crash this node's state machine. The check
+        # rejects every reference to a value on disk, so first remove the references from the fields that may have one.
         check_snapshot(
             references.replace_in_records(records, references.omit) if wanted else records
         )

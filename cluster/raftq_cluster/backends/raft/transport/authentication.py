@@ -1,9 +1,11 @@
 """Mutual challenge-response authentication of a new connection with the cluster secret, which is never sent.
 
-    the node that connects    Hello, with a nonce
-    the node that accepts     HelloChallenge, with another nonce
-    the node that connects    an empty frame, signed
-    the node that accepts     HelloAccepted or HelloRefused, signed
+The handshake has four frames:
+
+1. The connecting node sends ``Hello``, with a nonce.
+2. The accepting node sends ``HelloChallenge``, with another nonce.
+3. The connecting node sends an empty frame, signed.
+4. The accepting node sends ``HelloAccepted`` or ``HelloRefused``, signed.
 
 A signed frame ends with an HMAC-SHA256, whose key is derived from the secret and the first two frames. So a
 recorded MAC cannot be replayed on another connection, and it is bound to the nodes and the purpose in the hello.

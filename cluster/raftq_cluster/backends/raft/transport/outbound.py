@@ -222,7 +222,10 @@ class OutboundConnection(asyncio.Protocol):
     # --- sending ------------------------------------------------------------------------------
 
     def buffer_frame(self, frame: bytes) -> bool:
-        """Buffer a frame until ``flush``. Return False if the connection is not ready or its write buffer is full."""
+        """Buffer a frame until ``flush``, and return whether the frame was accepted.
+
+        A frame is accepted if the connection is ready and its write buffer has room.
+        """
         transport = self._transport
         if not self.is_ready or transport is None or transport.is_closing():
             return False
