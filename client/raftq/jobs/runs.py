@@ -157,7 +157,7 @@ class Run:
         try:
             fields = results.encode(spec_of(self._function).arguments, result)
         except TypeError as error:
-            # Fail the job for good, because a retry would repeat the work and again be unable to encode the result.
+            # Dead-letter the job, because a retry would repeat the work and again be unable to encode the result.
             raise Reject(f"the function has run, but {error}") from error
         if not self._is_kept:
             self._result = results.of_deleted_child(self._task, fields)

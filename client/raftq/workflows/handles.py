@@ -269,7 +269,7 @@ class WorkflowHandle(Job[R_co]):
 
         From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code. It
         needs the signals again that this workflow has read or dropped since then. It starts at once, even if this
-        workflow was delayed. The current code's timeout starts anew, and other timers keep the time that they had left.
+        workflow was delayed. The current code's timeout restarts, and other timers keep the time that they had left.
         A dead-lettered original becomes cancelled.
 
         Raises:

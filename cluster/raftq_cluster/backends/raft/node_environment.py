@@ -58,7 +58,7 @@ class NodeEnvironment:
     monotonic: Callable[[], float] = time.monotonic
     # CPU time of the event loop's thread, in seconds.
     cpu_time: Callable[[], float] = time.thread_time
-    # Detects that the process was frozen. Whoever creates the environment must start the detector.
+    # Detects that the process was frozen. The creator of the environment must start the detector.
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)  # election and heartbeat timeouts
     network: Network = field(default_factory=NullNetwork)
