@@ -158,9 +158,10 @@ class SharedState:
         return self._header[_SLOTS] <= 1 and self._header[_STEPS] <= 1
 
     def is_busy(self, now: float) -> bool:
-        """Return whether the worker runs just one function, and that function is in a thread and has not timed out.
+        """Return whether the supervisor should renew this worker's leases while the worker is unresponsive.
 
-        If such a worker is unresponsive, the supervisor renews its leases for it.
+        The worker must be running just one function, in a thread, with a timeout that has not yet expired. The worker's
+        ``Login`` must also have URLs.
         """
         if not (self.is_alone() and self.login.urls):
             return False

@@ -103,7 +103,7 @@ class StreamWriter:
         self.own = Output(self, "")
         """The output of the task's own function, as opposed to the output of a workflow's steps."""
         self.steps_with_output: set[str] = set()
-        """The workflow steps that have emitted before.
+        """The workflow steps that may have emitted before.
 
         If such a step runs again, a ``retry`` event first tells readers that its output starts over.
         """

@@ -46,8 +46,8 @@ class Replay(NamedTuple):
     """The entries to replay, and two sets of their indexes.
 
     ``superseded`` entries were overridden by a requeue or a fork, so the body may take another path there.
-    ``undecided`` entries are superseded entries after which no worker has continued yet. In them, ``flow.patched``
-    returns True.
+    ``undecided`` entries are superseded entries after which no worker has continued yet, and on which no recorded step,
+    timer or child can depend. In them, ``flow.patched`` returns True.
     """
 
     entries: list[JournalEntry]

@@ -442,7 +442,8 @@ class WorkflowMachine:
     def recordable(self) -> list[Command]:
         """Return the commands that the body has asked for, and that the next journal entry may start.
 
-        While a cancellation waits for running work to end, only timers are returned.
+        Only timers are returned while the workflow's cancellation waits for running work, or while a cancelled step or
+        child job has not yet ended.
         """
         if not self.pending:
             return []
@@ -810,8 +811,8 @@ class WorkflowMachine:
     ) -> TakenSignal | None:
         """Return the oldest unread signal with a name in ``types``.
 
-        Signals whose values do not match their types are dropped. If such a signal is the only unread one and its name
-        is in ``may_wait``, it may be postponed instead, to wait for compatible code.
+        Signals whose values do not match their types are dropped. Such a signal may be postponed instead, to wait for
+        compatible code, if its name is in ``may_wait`` and no other unread signal has a name in ``types``.
         """
         self.backlog.note_receive(types)
         while arrival := next(self._arrivals(types), 0):

@@ -62,8 +62,8 @@ MAX_BODY_S: Final = 60.0
 # A step fails once the workflow's lease has expired this many times while the step ran. The limit is below
 # ``MAX_EXPIRED_LEASES``, so that the workflow can still run its undo steps before the node dead-letters it.
 MAX_CRASHES: Final = 5
-# A workflow whose journal reaches its entry or size limit is cancelled. The journal may then grow to this multiple of
-# the limits, to record the cancellation and the undos.
+# When a journal reaches its entry or size limit, the body is cancelled, which fails the workflow. The journal may then
+# grow to this multiple of the limits, to record the cancellation and the undos.
 RESERVE_FACTOR: Final = 1.25
 UNDO_BYTES: Final = 512  # the journal space that is reserved for each undo that may have to run
 # Once a journal is full, a result above this size is replaced by a failure, unless an undo needs the result.
@@ -125,7 +125,7 @@ class Runner:
         self._is_cached = False
         self._refusal = ""  # why the node has refused to insert new children, or ""
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
-        # Set if a step's streamed output could not be stored. The main loop then raises it to release the task.
+        # Set if a step's output is refused for a full store or a lost lease. The main loop raises it to end the claim.
         self._interruption: Snooze | None = None
         self._reported: wire.Waits | None = None  # the last status that this claim has reported
         # The last known ``flow.progress``, for detecting when the body changes it.

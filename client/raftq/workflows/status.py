@@ -78,6 +78,7 @@ def fields_of(waits: wire.Waits) -> dict[str, Any]:
     """Return the arguments of ``Task.change`` that store a workflow's status.
 
     If a step is failing, the task's error is "step: message", the same format as for a workflow that has failed.
+    However, ``waits.problem`` normally takes precedence.
     """
     # Store a problem's text as the task's error. The exception is a restart that is blocked by a failing step: then the
     # step's error is stored (below), so that a requeue retries the step.

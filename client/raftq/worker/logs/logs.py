@@ -123,8 +123,8 @@ class TaskLog:
             # Leave out the error, because it was already logged when the step failed.
             self(logging.INFO, "%s is waiting to retry a step", name, seconds=took_s)
         elif change.err:
-            # Warn, because a release has an error only if the task cannot proceed: either this worker's code does not
-            # match the task, or the node has refused to insert the workflow's children.
+            # Warn, because the task cannot proceed. For example, this worker's code does not match the task, the
+            # workflow is deadlocked, or the node has refused the workflow's children or step results.
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
