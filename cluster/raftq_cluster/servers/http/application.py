@@ -156,8 +156,8 @@ class Application:
                 # After a malformed body, the parser cannot find the next request, so close the connection.
                 response.force_close()
         connection.request_ended()
-        # Close the connection if this node is stopping or cannot serve. Behind a load balancer, the client can reach
-        # another node only with a new connection.
+        # Close the connection if this node is stopping, or if it answers with a server error during an outage. Behind a
+        # load balancer, the client can reach another node only with a new connection.
         is_failed = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
         if context.limits.is_draining or (is_failed and context.service.status().outage):
             response.force_close()

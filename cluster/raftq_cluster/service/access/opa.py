@@ -237,9 +237,9 @@ class PolicyService(AuthorizedService):
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted: list[Grant] = []
-        # The agent gets two queries: one for the required permissions, and one for those that the request only might
-        # need (``further``). The second query leaves out the required permissions, so that it cannot grant what the
-        # first has refused.
+        # Ask the agent for missing permissions in up to two rounds: first for the required ones, then for those that
+        # the request only might need (``further``). The second round leaves out the required permissions, so that it
+        # cannot grant what the first has refused.
         further = _missing(possible, [*self._grants, *_grants_of(requirements)])
         for missing in filter(None, (_missing(requirements, self._grants), further)):
             granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)

@@ -131,8 +131,8 @@ class EventFeed:
         """Discard the events, because the state has jumped to this log index, for example by loading a snapshot."""
         self.window.restart(index, now_ms)
         self._history.restart(index, now_ms)
-        # Forget when the running tasks were claimed. Some may have ended in the skipped part of the log, and their
-        # entries would never be removed.
+        # Forget when the running tasks were claimed. Some may have ended in the skipped part of the log, and would
+        # otherwise still count as running.
         self.rates.tally.claimed_at.clear()
         self.restarted_at = now_ms
         self._wake_readers()
