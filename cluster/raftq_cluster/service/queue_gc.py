@@ -58,7 +58,7 @@ class Collector:
                 self.failure.note_bug(error)
 
     async def sweep(self) -> None:
-        """Delete expired tasks and docs in batches, until a batch is empty. Only the leader does this."""
+        """Delete expired tasks and docs in batches, until a batch deletes nothing. Only the leader does this."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()

@@ -154,7 +154,7 @@ class EventView:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
 
         Events of the kind ``counts`` (statistics for one second) do not count against the request's ``limit``. The node
-        keeps them only for a minute, so there are few.
+        keeps only the latest ``rates.MAX_SECONDS`` of them, so there are few.
 
         Raises:
             Refusal: ``events_gone``; ``too_busy``; ``unavailable``: it would have to wait during an outage.

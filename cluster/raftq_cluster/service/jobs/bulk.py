@@ -148,7 +148,7 @@ class _Action:
                 # with its next request.
                 break
             # Stop after the last page. Also stop if a filter is set and this page has changed no task: the search for
-            # matches has then already scanned as much as one request may.
+            # matches may then already have scanned as much as one request may.
             if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET

@@ -131,8 +131,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         # This is a failed child of a workflow. Do not requeue it, because the workflow may already have reacted to the
         # failure by undoing its work.
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
-    # Leave a task alone if it has not failed. A workflow with ``step_failed`` counts as failed even in the state
-    # "waiting": a message may have woken the workflow, while its failed step still waits for a retry.
+    # Leave a blocked or running task alone, and also a waiting or suspended task that would stay in its queue. But a
+    # waiting workflow with ``step_failed`` is requeued: a message may have woken it, while its step awaits a retry.
     if task.state in ("blocked", "running") or (
         task.state in ("waiting", "suspended")
         and queue == task.queue

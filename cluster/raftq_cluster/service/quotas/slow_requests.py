@@ -97,7 +97,7 @@ class FairScheduler:
         try:
             start()
         finally:
-            # ``start`` wakes a coroutine. Schedule the next ``_start_next`` only afterwards, so that this coroutine
+            # ``start`` may wake a coroutine. Schedule the next ``_start_next`` only afterwards, so that this coroutine
             # runs first and is counted as in progress.
             self._close_slot()
 

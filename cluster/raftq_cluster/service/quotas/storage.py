@@ -33,7 +33,7 @@ from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixC
 from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
-# Tasks that are already in progress may exceed a storage limit by a quarter, so that they can finish.
+# Work in progress may exceed ``max_stored_bytes`` and ``max_database_bytes`` by up to a quarter, so that it can finish.
 HEADROOM_DIVISOR: Final = 4
 # How long the node shows a warning after a quota has refused an operation.
 WARNING_MS: Final = 60_000

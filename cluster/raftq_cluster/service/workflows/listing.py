@@ -114,7 +114,8 @@ async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
     """Return a service with which to read the history of ``path``.
 
     A client can get permissions from an external policy agent, but the history never asks that agent. So ask it here,
-    through ``allows``, and add the permissions that it grants to the returned service.
+    through ``allows``, and return a service with just the permissions that are granted on ``path``. If ``path`` is not
+    a function that the client may read, return the client unchanged.
     """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client
