@@ -1,6 +1,6 @@
 """Send the inserts of jobs. The cluster decides what happens if a job's ``key=`` is in use, in the same request.
 
-If the key is in use, the job's handle gets the id of the existing job. So the id of a job with a key is final only
+If the job is a duplicate, its handle gets the id of the existing job. So the id of a job with a key is final only
 after the response. An insert that depends on such a job may have been prepared earlier, for example in a batch.
 :func:`resolved` replaces the outdated ids in that insert.
 """
@@ -118,7 +118,7 @@ def resolved(job: Job[Any], insert: Insert) -> Insert:
 
 
 def never_duplicate(insert: Insert) -> Insert:
-    """Return a copy of the insert that fails if its key is in use, instead of resolving to the existing job.
+    """Return a copy of the insert that fails if it is a duplicate, instead of resolving to the existing job.
 
     Use this if other parts of the same request refer to the insert's id.
     """

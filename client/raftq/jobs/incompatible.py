@@ -14,7 +14,8 @@ from raftq.model.tasks import Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.exceptions import IncompatibleCode, NoCompatibleCode, Reject
 
-# A job whose arguments match no worker's code is dead-lettered after this long. Any deploy should be over by then.
+# A job whose arguments match no worker's code is dead-lettered after this long, unless its function has
+# ``attempts=0``. Any deploy should be over by then.
 MAX_INCOMPATIBLE_MS: Final = 3_600_000
 # The bounds of the delay before an incompatible job is tried again. Within these bounds, the delay equals the time for
 # which the job has been incompatible, so it doubles with each try.

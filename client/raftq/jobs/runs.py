@@ -184,9 +184,9 @@ class Run:
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.
 
-        A job without ``keep`` sends its result only for the job history, possibly truncated. Its task is therefore
-        deleted instead of marked as complete. A completed task might be kept, and clients would then read the truncated
-        result as the real one.
+        A job without ``keep`` sends its result only for its parent workflow, if any, and for the job history. Without a
+        parent, the result may be truncated. The task is therefore deleted instead of marked as complete. A completed
+        task might be kept, and clients would then read the truncated result as the real one.
         """
         ending = None
         if self._is_kept:

@@ -127,7 +127,7 @@ async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task])
     queue = job.function.queue
     task = tasks.get(ref.id)
     if ref.is_by_key and (task is None or task.queue != queue or task.cancelled):
-        # The job last seen with this key has ended. Look the key up again, because a newer job may have taken it.
+        # No job was found for this key yet, or that job has ended. Look the key up, because a newer job may have it.
         task = await ref.look_up(client)
     if task is None or task.queue not in queues_of(queue):
         ref.check_is_sent()

@@ -7,8 +7,8 @@ A failed call does not show which task is at fault. So it counts as an attempt o
 only if that task was alone in the call. The error message may quote any of the tasks, so they store only the error's
 class.
 
-Each retried task gets a ``max_batch``, the size of the largest batch that it may join. The first rule that applies
-sets it:
+After a failed call, each retried task gets a ``max_batch``, the size of the largest batch that it may join. The first
+rule that applies sets it:
 
 1. If the next attempt is the task's last, the task runs alone.
 2. If the error is retryable and looks like an outage (see ``CallHistory``), there is no limit. But one task may be
@@ -60,7 +60,7 @@ class BatchCall:
         self.call: Callable[..., Any] = call_directly
         """Calls a function so that the worker can interrupt it, like ``HandlerChannel.call``."""
         self.left: dict[Context, object] = {}
-        """The outcome of each task that the handler has taken out of the batch with :meth:``leave``."""
+        """The outcome of each task that the handler has taken out of the batch with :meth:`leave`."""
         self._services = services
         self._config = config
         self._waiting: dict[Context, tuple[TaskRun, asyncio.Future[Any]]] = {}

@@ -108,7 +108,7 @@ class DeploySync:
             WAITS_FOR_CAPACITY.reset(token)
 
     async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
-        """Periodically store each function's schedule and limits, unless another worker runs newer code for it."""
+        """Periodically store each function's schedule, and its limits if needed, unless a worker runs newer code."""
         while True:
             await clock.sleep(CHECK_INTERVAL_S)
             try:
