@@ -9,10 +9,10 @@ task keeps its data and its links to other tasks. So a move to the queue of anot
 - If the task keeps its value and enters a queue of an app: ``read`` and ``change`` on the destination.
 
 Those rules do not apply among the work, dead-letter and done queues of one function, as in a requeue. Such a move needs
-``change`` only in these cases:
+``change`` in these cases:
 
-- It ends a child task, and so sends an outcome to the parent.
-- It replaces the value of a linked task.
+- It ends a child task, dead-letters the child, or gives the child an error.
+- It replaces the value, job header or result of a linked task, unless that task is a job that has ended.
 - It replaces a task's value, but keeps the job header or result.
 """
 
@@ -82,16 +82,17 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
         if row is not None and _rewrites_dead_letter(row, change, facts):
             rewritten.append(row.id)
     # A task counts as succeeded if it is deleted under the name of the worker that holds it. Any client can send that
-    # name, and so fake a success. Therefore require ``change`` if a parent or a dependent will read the outcome.
+    # name, and so fake a success. Therefore require ``change`` if a parent waits for the outcome, or if dependents
+    # could read the result.
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
-        # A task with an output stream is kept after a delete, so tasks that depend on it can still read its result.
+        # A task with an output stream is kept after its holder deletes it, so its dependents can still read its result.
         is_read = facts.has_logs(id_) and facts.has_dependents(id_)
         if row is not None and is_by_holder and (is_read or owes_outcome(row.optional)):
             yield id_, CHANGE, row.queue
-    # Changing a dead letter's value or journal needs ``change`` on the task's work queue. After a requeue or a
-    # cancellation, the workers of that queue would act on the changed data.
+    # Changing a dead letter's journal needs ``change`` on its work queue. So does changing its value, if the task
+    # has logs or is being cancelled. After a requeue or a cancellation, that queue's workers would act on the new data.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
     for id_ in dict.fromkeys(rewritten):
         row = facts.row(id_)

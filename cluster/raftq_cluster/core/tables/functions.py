@@ -86,8 +86,8 @@ def with_defaults(
 def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[Any]) -> int:
     """Return how long a task is kept after it has finished, or 0.
 
-    A task without its own ``keep_ms`` uses the ``keep_ms`` of its function. That value is looked up now, because the
-    function may have been declared after the insert.
+    A task without its own ``keep_ms`` uses the ``keep_ms`` of its function, unless the task is marked ``not_kept``.
+    The function's value is looked up now, because the function may have been declared after the insert.
     """
     if own_ms := keep_ms_of(optional):
         return own_ms

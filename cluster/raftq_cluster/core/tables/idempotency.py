@@ -32,7 +32,7 @@ from raftq_cluster.core.tables.stored_outcomes import (
     unpack_outcome,
 )
 
-# How long an idempotency key is remembered. Five minutes is much longer than any retry or failover takes.
+# How long an idempotency key is remembered. Five minutes is much longer than a typical retry or failover.
 WINDOW_MS: Final = 300_000
 # The memory limit for stored keys. It holds five minutes of keys at 22,000 SQS sends a second, which is more than a
 # node can serve (``scripts/bench http-cpu``).

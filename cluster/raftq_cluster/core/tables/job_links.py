@@ -56,8 +56,8 @@ class JobLinks:
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
         self.budget = 0  # how many more dependency links the current log entry may remove
-        # For each id in ``ended``, the unsuccessful ends of tasks with that id, oldest first. Snapshots store ``ended``
-        # and ``failures``, whereas ``dependents`` is rebuilt from the tasks.
+        # The unsuccessful ends of the tasks in ``ended``, by id, oldest first. An id without such an end has no entry.
+        # Snapshots store ``ended`` and ``failures``, whereas ``dependents`` is rebuilt from the tasks.
         self.failures: dict[str, list[Failure]] = {}
         # For each task whose result is needed, how many unfinished tasks need it. The keys come from ``need_name``.
         self.needed: dict[str, int] = {}
