@@ -17,8 +17,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 TICK_S: Final = 0.25
-# A probe that takes longer than this starts an outage. A normal leader election (0.5 to 1.25 s) stays below the limit.
-# The client's timeout (5 s in ``App``) is well above it, which leaves the client time to try another node.
+# A probe that takes longer than this, plus the backend's ``allowance_s``, starts an outage. A normal leader election
+# (0.5 to 1.25 s) stays below this value. The client's timeout (5 s in ``App``) is well above it, which leaves the
+# client time to try another node.
 PROBE_TIMEOUT_S: Final = 1.5
 
 

@@ -101,7 +101,7 @@ class Uploader:
         self._waiting: deque[_Upload] = deque()
         self._is_sending = False
         self._is_starting = False
-        # The log index of the most recent part. It is reported with outcomes that have no log entry of their own.
+        # The log index at which the last upload ended. It is reported with outcomes that have no entry of their own.
         self._index = 0
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:

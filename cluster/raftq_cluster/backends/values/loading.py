@@ -49,7 +49,7 @@ _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 class ValueLoader:
     """Loads task values from disk through ``reader``.
 
-    A claimed task whose value is unreadable is left out of the claim's outcome. ``on_omitted`` is called before such an
+    A claimed task whose value is damaged is left out of the claim's outcome. ``on_omitted`` is called before such an
     outcome is delivered.
     """
 

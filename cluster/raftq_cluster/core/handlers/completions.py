@@ -9,7 +9,7 @@ Where the job goes depends on the state, so it is decided here, before any check
 - The job is cancelled: it is released, which ends it as cancelled.
 - The completion has an error: the job moves to the dead-letter queue, which counts as an attempt.
 - The job has a ``keep`` time: it moves to the done queue, and stays there for that time.
-- The caller is the job's claimant: the job is deleted.
+- The caller is the job's claimant itself (not a proxy), and the job is not dead-lettered: the job is deleted.
 - Otherwise the job moves to the done queue, and its key is freed. It is not deleted, because only a delete by the
   claimant counts as a success.
 
@@ -131,8 +131,8 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """Return a completion as a move to the task's done queue, or to its dead-letter queue after an error.
 
-    Permissions are checked against this move, even if the completion ends up as a delete or a release. The permissions
-    for the move, together with ``change``, cover those cases too.
+    A completion can also end up as a delete or a release. The permissions for this move, together with ``change``,
+    cover those cases too. So ``service/access/opa`` can ask for permissions before the completion's form is known.
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:

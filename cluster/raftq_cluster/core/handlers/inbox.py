@@ -10,7 +10,7 @@ says how far the worker has read (``seen``). If the inbox has a later message:
 - A change that would suspend the task makes it ready. So a suspended task never has an unread message.
 - A *restart* (a change whose modification trims the journal) is accepted, and the next run reads the message. But an
   unread cancellation refuses the restart, because the next run could not undo the steps of this run.
-- Any other change or delete is refused. So a workflow never ends with an unread signal.
+- Any other change or delete that sets ``seen`` is refused. So a worker cannot end a workflow with an unread signal.
 
 A signal can address a workflow by its key:
 

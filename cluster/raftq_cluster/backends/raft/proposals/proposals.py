@@ -43,8 +43,8 @@ MAX_OPERATION_BYTES: Final = 70 << 20
 MAX_PENDING_BYTES: Final = 256 << 20
 # The most bytes of proposals in one message to the leader. A single larger proposal is sent alone.
 MAX_FORWARD_BYTES: Final = 1 << 20
-# A proposal fails if it is not applied within this time. It fails sooner if the node finds that it cannot serve
-# requests (``readiness``).
+# A proposal fails if it is not applied within this time, plus an allowance for slow disks and networks. It fails sooner
+# if the node finds that it cannot serve requests (``readiness``).
 WAIT_S: Final = 5.0
 _MALFORMED: Final = Refused("invalid", "the operation has a value that cannot be stored")
 _TOO_LARGE: Final = Refused(

@@ -68,7 +68,7 @@ RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
 CONSIDER_EVERY: Final = 8
-# A snapshot is written in slices of at most this size, so that it never blocks the event loop for anywhere near 5 ms.
+# A snapshot is written in slices with these limits, so that a slice normally blocks the event loop for under 5 ms.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 # A snapshot file is synced after this many bytes, because one large sync at the end would delay the syncs of the log.
@@ -239,7 +239,8 @@ class Compactor:
     def _is_kept_log_unneeded(self) -> bool:
         """Return whether to drop the old entries that were kept for a lagging follower.
 
-        They are dropped when the follower has caught up or left, or when disk space is low.
+        Entries that exceed the size limits are dropped when the follower has caught up or left, or disk space is low.
+        On an almost exhausted disk, entries are dropped regardless of their size, if that frees a log segment.
         """
         if self._is_segment_needed_back(self._last_index):
             return True

@@ -110,9 +110,9 @@ class Purger:
         return partly_used | garbage
 
     def _next_batch(self, numbers: list[int]) -> set[int]:
-        """Choose the value files to rewrite next: as many from the start of ``numbers`` as the disk has space for.
+        """Choose the value files to rewrite next: as many from the start of ``numbers`` as fit in half the free space.
 
-        Each batch must be followed by a snapshot, so small batches are wasteful. The space must therefore suffice for
+        Each batch must be followed by a snapshot, so small batches are wasteful. That half must therefore suffice for
         all the files, or be at least the size of the last snapshot. With less space, return an empty set.
         """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))

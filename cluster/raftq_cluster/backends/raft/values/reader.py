@@ -171,8 +171,8 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry failed reads. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        # After a failed disk read, the node refuses clients until a read succeeds. Refused clients cause no reads, so
-        # the node must retry the read itself.
+        # While reads keep failing for lack of file descriptors, the node refuses clients. Refused clients cause no
+        # reads, so the node must retry the read itself.
         if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
