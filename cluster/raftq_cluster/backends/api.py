@@ -49,8 +49,9 @@ MAX_LISTING_BYTES: Final = 64 << 20  # the most bytes of values that one query l
 class TaskPage(NamedTuple):
     """A query for one page of a queue's tasks, or of the tasks that wait for a task. Result: :class:`TaskRows`.
 
-    A task that matches the query during the whole listing normally appears on exactly one page. The exception is a task
-    that gets a new dependency during the listing: that task and its dependents move to the end of the order.
+    A task that matches the query during the whole listing normally appears on exactly one page. There are two
+    exceptions. A task that gets a new dependency can move to the end of the order, together with its dependents. And
+    the listing starts again if the queue moves to another shard.
     """
 
     # The tasks to list. ``query.ids`` must be empty, and ``query.queue`` may be "" if ``after`` is set.
@@ -117,10 +118,10 @@ class Load(NamedTuple):
     value_file_bytes: int = 0
     # The size of the idempotency records of each access token. Operators' tokens are left out.
     key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})
-    # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. A commit needs a
-    # majority of the replicas, so this is the figure of the fullest replica in that majority.
+    # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. A commit needs the
+    # leader and a majority of the voters, so this is the figure of the fullest of those members.
     disk_room: NodeLimit = NO_LIMIT
-    # The lowest memory limit (``max_stored_bytes``) among the other nodes.
+    # The lowest memory limit (``max_stored_bytes``) among the other nodes. Raft learners do not count.
     max_memory: NodeLimit = NO_LIMIT
     # The estimated memory for bookkeeping, such as queue objects and indexes; see ``core.tables.overhead``.
     overhead_bytes: int = 0
@@ -214,7 +215,7 @@ class Capacity(NamedTuple):
     max_key_bytes: int = sys.maxsize
     database_bytes: int = 0
     max_database_bytes: int = sys.maxsize
-    # The member whose disk limits new tasks: the fullest replica in the majority that a commit needs.
+    # The member whose disk limits new tasks: the fullest among the leader and the majority that a commit needs.
     disk_node: str = ""
 
 

@@ -209,6 +209,8 @@ class LogConnection:
 
         - The reply has reached its size limit.
         - This node is too far behind, so nothing was appended.
+        - This node has not seen a conflicting entry, so nothing was appended. An import conflicts with ``inbox_batch``,
+          and a ``VALUES`` entry conflicts with ``batch.values``.
         - The inbox table has tasks newer than ``inbox_seen``, so nothing was appended. The last row is then ``INBOX``.
 
         If ``batch.values`` is set, the result can also be empty.

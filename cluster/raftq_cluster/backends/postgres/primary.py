@@ -55,8 +55,8 @@ class Primary:
     async def find(self) -> Connection:
         """Choose the primary, and return a connection to it. ``watch`` closes that connection after a failover.
 
-        Raises ``StartError`` if no host is reachable, writable and accepted by ``_check``. The subclass
-        ``UnfinishedRestoreError`` means that the schema is being restored, so a later call can succeed.
+        Raises ``StartError`` if no writable host is reachable, or if ``_check`` rejects the one with the newest log.
+        The subclass ``UnfinishedRestoreError`` means that the schema is being restored, so a later call can succeed.
         """
         wait_s = RECONNECT_WAIT_S if self.epoch else connections.WAIT_S
         host = await connections.newest_host(self.database, self._check, wait_s)

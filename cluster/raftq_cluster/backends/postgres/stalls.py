@@ -1,7 +1,7 @@
 """Decide how long a round trip to the database may take before it counts as a stall. This module does no I/O.
 
-A stall starts or extends a grace period in which no lease expires. If stalls never stopped, a dead worker would keep
-its lease forever. Two rules prevent that:
+A stall starts or extends a grace period in which the leases from before the stall do not expire. If stalls never
+stopped, a dead worker would keep its lease forever. Two rules prevent that:
 
 - The threshold grows with the duration of recent commits. This handles a database that is always slow.
 - After several extensions of one grace period, the threshold rises to the request timeout until that period ends. This
@@ -21,8 +21,8 @@ MAX_EXTENSIONS: Final = 3
 class StallLimit:
     """Computes how long a round trip may take before it counts as a stall.
 
-    Each stall, at any node, extends the grace period in which leases do not expire. After several extensions the
-    threshold rises, so that the leases of dead workers still expire.
+    Each stall, at any node, extends the grace period in which earlier leases do not expire. After several extensions
+    the threshold rises, so that the leases of dead workers still expire.
     """
 
     def __init__(self) -> None:

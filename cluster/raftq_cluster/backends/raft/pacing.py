@@ -18,8 +18,8 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 
 STEP_S: Final = 0.005  # the resolution of the round timer
-# The longest time that group commit delays a proposal. The delay is normally the previous entry's commit latency. This
-# cap matters on slow disks, where that latency far exceeds the time that clients need to send their next request.
+# The longest time that group commit delays a proposal. The previous entry's commit latency also limits the delay. But
+# on slow disks, that latency far exceeds the time that clients need to send their next request.
 MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
 # fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
@@ -34,7 +34,7 @@ MAX_ENTRIES_AHEAD: Final = 16
 # wait at the follower learn of new tasks only from applied entries.
 APPLY_EVERY_S: Final = 0.01
 # While earlier entries are uncommitted, the leader waits ``MAX_WAIT_S`` before the next append, plus this much for each
-# uncommitted entry. With a round trip of 80 ms, about 11 entries are then in flight.
+# uncommitted entry. With a round trip of 80 ms, about 11 entries are then in flight. A full entry does not wait.
 SPACING_S: Final = 0.0005
 # The log counts as stalled if proposals wait this long behind an uncommitted entry. Workers cannot renew their leases
 # during a stall. So the leader then logs a ``NOOP``, which makes the state machine grant leases a grace period

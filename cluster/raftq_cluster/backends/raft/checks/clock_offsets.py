@@ -219,7 +219,7 @@ class ClockOffsets:
 
 
 def _state(span: _Span, voter_spans: Collection[_Span], majority: int) -> str:
-    """Classify a clock by whether its offset interval, ``span``, overlaps those of a majority of voters."""
+    """Classify a clock by whether a point of its offset interval, ``span``, is in a majority of ``voter_spans``."""
 
     def is_agreed(point: int) -> bool:
         return sum(voter_span.has(point) for voter_span in voter_spans) >= majority

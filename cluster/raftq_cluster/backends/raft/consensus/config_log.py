@@ -56,7 +56,7 @@ class ConfigLog:
         self._formats = [_FormatSwitch(log.memory.base_index, log_format)]
         self._lists = [Configuration.of(base, log.memory.base_index)]
         for index in range(log.memory.base_index + 1, log.memory.last_index + 1):
-            # CONFIG and FORMAT entries are always kept in memory, so reading them needs no disk access.
+            # Recovery has pinned the CONFIG and FORMAT entries in memory, so reading them needs no disk access.
             kind = log.memory.kind_at(index)
             if kind == CONFIG:
                 self._note_members(index, log.memory.entry(index)[1])

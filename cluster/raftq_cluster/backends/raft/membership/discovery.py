@@ -63,6 +63,7 @@ class PeerDiscovery:
         self._is_leaderless = False
         self._task: asyncio.Task[None] | None = None  # the running search
         # The addresses from ``--join``, which each search asks in addition to the members.
+        # Empty if ``--initial-cluster`` was given too.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
         # Hints are member addresses from sources other than the log, by node id.
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}

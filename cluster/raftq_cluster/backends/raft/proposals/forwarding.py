@@ -50,7 +50,8 @@ _log: Final = logging.getLogger(__name__)
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
 # A proposal above this size can block a slow link for so long that the node declares an outage. Outages normally fail
-# pending proposals. Such large ones are exempt, because a retry would block the link again.
+# pending proposals. A large one that was already sent is exempt while the leader is alive, because a retry would block
+# the link again.
 LARGE_BYTES: Final = 256 << 10
 _BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
