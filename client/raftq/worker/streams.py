@@ -272,7 +272,7 @@ class StreamWriter:
 
 
 def _failure_for(refusal: Exception) -> Exception:
-    """Return the exception that ends an attempt whose output the node has refused."""
+    """Return the exception with which to end the attempt, after the node has refused to store the attempt's output."""
     if isinstance(refusal, DependencyError):
         return Snooze(0)
     if isinstance(refusal, Overloaded):

@@ -162,7 +162,7 @@ class Workflow(JobFunction[P, R_co]):
 
 
 class WorkflowSpec(JobSpec):
-    """Runs the body of a workflow function, either on a worker or to check that the code can replay a journal.
+    """Runs the user's workflow function, either on a worker or to check that the code can replay a journal.
 
     Args:
         workflow: the function.
@@ -225,9 +225,12 @@ class WorkflowSpec(JobSpec):
             warn_about_nondeterminism(self._workflow.function)
 
     def body(self, machine: WorkflowMachine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
-        """Decode the arguments, and return a function that begins the body. Raises CodeChanged or Reject."""
-        # ``start.parents`` has the results of the jobs that were passed as arguments. Copy them, because the body may
-        # change them before the start event is stored.
+        """Decode the arguments, and return a callable that starts the workflow function.
+
+        Raises CodeChanged or Reject.
+        """
+        # ``start.parents`` has the results of the jobs that were passed as arguments. Copy them, because the workflow
+        # function may change them before the start event is stored.
         parents = deepcopy(start.parents)
         # The same job can be passed to parameters of different types, and the journal records its validated result once
         # per type. This dict numbers each job's types. The journal uses the numbers, so a class can be renamed safely.
@@ -274,7 +277,8 @@ class WorkflowSpec(JobSpec):
     def _encode_result(self, result: object, max_bytes: int) -> dict[str, Any]:
         """Encode the workflow's result.
 
-        This runs as part of the body, so that a result that cannot be stored fails the workflow and triggers its undos.
+        This method runs as if it were part of the workflow function. So if the result cannot be stored, the workflow
+        fails, and its undos run.
         """
         try:
             fields = results.encode(self.arguments, result)
@@ -311,7 +315,10 @@ class WorkflowSpec(JobSpec):
 
 
 def _without_flow(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a stand-in with the signature and the type hints of a body, but without its first parameter."""
+    """Return a stand-in for a workflow function, without the first parameter (the flow).
+
+    Apart from that parameter, the stand-in has the same signature and type hints as ``function``.
+    """
     signature = signature_of(function)
     parameters = list(signature.parameters.values())
     if not parameters or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:

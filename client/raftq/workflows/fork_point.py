@@ -23,12 +23,15 @@ _ANSWER: Final = "answer"
 
 
 class ForkPoint(Generic[C]):
-    """Detects the fork point: where a fork's replay has repeated all that it reuses from the original workflow.
+    """Detects when the replay of a forked workflow reaches the fork point.
 
-    At that point, ``on_pass`` is called with the current journal entry.
+    At the fork point, the replay has repeated everything that the fork reuses from the original workflow.
 
-    ``pending()`` returns the commands that the body has asked for, but that no entry has recorded yet.
-    ``is_answered(number)`` returns whether the body has answered the update with that number.
+    The constructor takes three callbacks:
+
+    - ``on_pass(entry)`` is called at the fork point, with the current journal entry.
+    - ``pending()`` returns the commands that the workflow has asked for, but that are not in the journal yet.
+    - ``is_answered(number)`` returns whether the workflow has answered the update with that number.
     """
 
     def __init__(
@@ -38,7 +41,7 @@ class ForkPoint(Generic[C]):
         is_answered: Callable[[str], bool],
     ) -> None:
         self.is_passed = False
-        """Whether the body has passed the fork point, and has not yet been given the journal's ``Forked`` event."""
+        """True from when the replay passes the fork point until the workflow gets the journal's ``Forked`` event."""
         self.asked: list[C] = []
         """The commands that were pending (not yet in the journal) at the fork point. ``look_in`` clears the list."""
         self._on_pass = on_pass
@@ -72,11 +75,17 @@ class ForkPoint(Generic[C]):
             self.note(*[command.row for command in self._pending() if not is_optional(command.row)])
 
     def note(self, *rows: Row) -> None:
-        """Remove the commands that the body has just asked for from ``_missing``. Call ``reach`` if that empties it."""
+        """Note that the workflow has just asked for these commands.
+
+        If the replay was waiting only for these commands, it has now reached the fork point.
+        """
         self._count((row.kind, row.name) for row in rows)
 
     def note_answer(self, number: str) -> None:
-        """Remove the body's answer to update ``number`` from ``_missing``. Call ``reach`` if that empties it."""
+        """Note that the workflow has answered the update with this number.
+
+        If the replay was waiting only for this answer, it has now reached the fork point.
+        """
         self._count([(_ANSWER, number)])
 
     def _count(self, keys: Iterable[tuple[str, str]]) -> None:

@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 from raftq.errors import MisuseError
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 
-# The maximum number of callbacks after one event. More means that the body loops without waiting.
+# The maximum number of callbacks after one event. More means that the workflow function loops without waiting.
 MAX_CALLBACKS: Final = 1_000_000
 # Timers are capped at this Unix time, because some libraries schedule a timer for infinity.
 MAX_TIME_S: Final = 1e11
@@ -48,7 +48,10 @@ class _Unwind(BaseException):
 
 
 class _Ordered(asyncio.Future[Any]):
-    """The base of the body's futures and tasks. Their hashes and order of completion are the same in each replay."""
+    """The base class of a workflow's futures and tasks.
+
+    Their hashes and their order of completion are the same in each replay.
+    """
 
     ended_in: float = math.inf
     """When the future ended, as a count of ``BodyLoop.run`` calls; infinity until then.
@@ -68,7 +71,7 @@ class _Ordered(asyncio.Future[Any]):
         self.ended_in = min(self.ended_in, cast(BodyLoop, self.get_loop()).runs)
 
     def is_observed(self) -> bool:
-        """Return whether the body is waiting for this future, or has received its result."""
+        """Return whether the workflow function is waiting for this future, or has received its result."""
         return self._observers > 0
 
     def add_done_callback(self, fn: Any, /, *, context: Any = None) -> None:
@@ -159,7 +162,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         if outer is not None and caller is not None:
             _leave_task(outer, caller)
         hooks = sys.get_asyncgen_hooks()
-        # Replace the outer loop's hooks, so that it does not finalize the body's async generators.
+        # Replace the outer loop's hooks, so that the outer loop does not finalize the workflow's async generators.
         sys.set_asyncgen_hooks(self._note_generator, None)
         _set_running_loop(self)
         try:
@@ -219,8 +222,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
     def check_open(self) -> None:
         """Raise if the loop is closed.
 
-        Closing a workflow's body runs its ``finally`` blocks. The exception keeps those blocks from starting or
-        awaiting any work.
+        A workflow function's ``finally`` blocks run when its coroutine is closed. This check keeps those blocks from
+        starting or awaiting any work.
         """
         if self._is_closed:
             raise self._exit
@@ -268,7 +271,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
                 "as_completed starts coroutines in a random order: in a workflow, pass tasks from asyncio.create_task"
             )
         if self._is_closed:
-            # While the loop closes, a ``finally`` block in the body can still create a task. Keep it from running.
+            # Keep the task from running. A workflow's ``finally`` block can still create tasks while the loop closes.
             coro.close()
         task = OrderedTask(coro, self, name, context)
         self.tasks[task] = None

@@ -53,7 +53,7 @@ from raftq.workflows.updates import Replies, size_of
 # has at most this many ids, which keeps it about as small as the largest signal.
 _IDS_PER_EVENT: Final = 100
 _MAX_AWAITED: Final = 100  # the maximum number of awaited signals that an entry lists
-_MAX_DROPPED: Final = 20  # the maximum number of dropped signals whose errors an entry stores
+_MAX_DROPPED: Final = 20  # a journal entry stores the errors of at most this many dropped signals
 _MAX_REASON_CHARS: Final = 300  # the maximum length of a dropped signal's error
 CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as child tasks
 
@@ -68,11 +68,17 @@ class ChildCancelled(Exception):  # noqa: N818 - public name
 
 
 class Restart(BaseException):
-    """Ends the body, so that it restarts with an empty journal. ``args[0]`` is an ``Insert`` with the new arguments."""
+    """Ends the workflow function, so that it restarts with an empty journal.
+
+    ``args[0]`` is an ``Insert`` with the new arguments.
+    """
 
 
 class Outcome(NamedTuple):
-    """How the body has ended. ``value`` is its encoded result, its exception, or the ``Insert`` for the restart."""
+    """How the workflow function has ended.
+
+    Depending on ``state``, ``value`` is the encoded result, the exception, or the ``Insert`` for the restart.
+    """
 
     state: Literal["finished", "failed", "cancelled", "restarted"]
     value: Any = None
@@ -126,10 +132,10 @@ class Command(OrderedFuture):
     # Whether this command is a failed child workflow that a requeue of its parent can continue.
     can_resume = False
     resumes = ""  # the id of the failed child that this command resumes after a requeue
-    # Whether this command is a step that has failed, and whose undo has run despite that failure.
+    # True if this command is a failed step, and the step's undo has run anyway.
     was_undone = False
-    # Whether this timer is for an absolute date. A fork keeps that date, whereas it restarts other timers with the time
-    # that they had left.
+    # Whether this timer is for an absolute date. A fork of the workflow keeps that date. Any other timer restarts in
+    # the fork, with its remaining time.
     is_fixed = False
     # Whether this timer is only a stand-in. A replay creates one where older code may have recorded a timeout, but the
     # current code sets none.
@@ -218,7 +224,7 @@ class WorkflowMachine:
         self.open: dict[int, Command] = {}
         self.cancelled_timers: list[int] = []  # the timers cancelled since the last journal entry
         self.discarded: list[int] = []  # steps whose streamed output is yet to be discarded
-        # The next four fields collect what the body has done since the last journal entry, for the next entry.
+        # The next four fields collect data for the next journal entry: what the workflow has done since the last one.
         self.read_signals: dict[str, str] = {}  # signal number -> "" if read, else why dropped
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
@@ -258,10 +264,10 @@ class WorkflowMachine:
 
     @cached_property
     def log(self) -> AttemptLog:
-        """The log that collects what the workflow's body writes with ``logging``.
+        """The log that collects the workflow function's ``logging`` output.
 
-        A worker caches the body, and can reuse it when it claims the workflow again. So before the worker gives the
-        body new events, it redirects this log to the buffer of the current claim.
+        The log can outlive a claim, because a worker caches the running function for later claims. So the worker
+        redirects this log to the current claim's buffer before it delivers new events.
         """
         return AttemptLog(self.identity.id)
 
@@ -284,11 +290,11 @@ class WorkflowMachine:
         # recently used signal comes last.
         self._signal_ids: dict[str, str] = {}
         self._signals_taken = Counter[str]()  # how many signals of each name were read or dropped
-        # Maps the number of each signal in the replayed journal to a true value if the body accepted the signal, or to
-        # False if the body dropped it.
+        # Whether the workflow accepted each signal in the replayed journal, by signal number. The value is truthy for
+        # an accepted signal, and False for a dropped signal.
         self._recorded_signals: dict[str, object] = {}
         # The numbers of the signals that the journal lists as held. A signal is held if a ``receive`` task has taken
-        # it, but the body has not awaited that task.
+        # it, but the workflow function has not awaited that task.
         self._recorded_held: dict[str, bool] = {}
         self._dropped_ids: set[str] = set()
         self.dropped_names: set[str] = set()  # the names whose latest signal was dropped
@@ -344,10 +350,10 @@ class WorkflowMachine:
         self._drop_placeholders()
 
     def _replay_commands(self, entry: JournalEntry, *, is_superseded: bool) -> None:
-        """Match the steps, timers and children that an entry has recorded with those that the body has asked for.
+        """Match the commands in a journal entry with the commands that the workflow function has asked for.
 
-        Call this after feeding the entry's events to the body. Raise CodeChanged if the body's actions differ from
-        those in the entry.
+        Commands are steps, timers and children. Call this after feeding the entry's events to the function. Raise
+        CodeChanged if the function's actions differ from the recorded actions.
         """
         replayed = self.with_metadata(JournalEntry(entry.time))
         has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
@@ -394,7 +400,7 @@ class WorkflowMachine:
         return command
 
     def _cancelled_after_fork_point(self, row: Row) -> Command | None:
-        """In a fork, return the command that matches ``row`` but that the body has already cancelled, if any.
+        """In a fork, look for a cancelled command that matches ``row``. Return None if there is no such command.
 
         A fork first replays journal entries that were copied from the original workflow. Near the end of that replay,
         its code may take a new path and cancel a command. The copied entry still has a row for that command, so the row
@@ -423,7 +429,7 @@ class WorkflowMachine:
             self.cancelled_timers.append(number)
 
     def feed(self, now_ms: int, event: Event) -> None:
-        """Give the body one event, and run it until all its tasks wait. Raises CodeChanged."""
+        """Give the workflow function one event, and run it until all its tasks wait. Raises CodeChanged."""
         self.event_count += 1
         self.loop.now_ms = now_ms
         self.loop.run(_HANDLERS[type(event)], self, event)
@@ -440,10 +446,12 @@ class WorkflowMachine:
             self.replies.abandon("the workflow has discarded the request", only_unreferenced=True)
 
     def recordable(self) -> list[Command]:
-        """Return the commands that the body has asked for, and that the next journal entry may start.
+        """Return the pending commands that the next journal entry may start.
 
-        Only timers are returned while the workflow's cancellation waits for running work, or while a cancelled step or
-        child job has not yet ended.
+        In two cases, only timers may start:
+
+        - The workflow's cancellation is waiting for running work.
+        - A cancelled step or child job has not yet ended.
         """
         if not self.pending:
             return []
@@ -453,9 +461,9 @@ class WorkflowMachine:
         return [command for command in self.pending if not is_held or command.kind == "timer"]
 
     def with_metadata(self, entry: JournalEntry) -> JournalEntry:
-        """Fill in what the body has done since the previous journal entry, such as reading signals.
+        """Add metadata to ``entry``, and return the entry.
 
-        Return ``entry``.
+        The metadata says what the workflow function has done since the previous journal entry, such as reading signals.
         """
         waiting = (receiver for receiver in self._new_receivers if receiver in self.receivers)
         entry.awaited = [name for receiver in waiting for name in self.receivers[receiver]]
@@ -472,8 +480,8 @@ class WorkflowMachine:
             entry.is_deadlocked = self.is_deadlocked()
             if self.output:
                 self.output.describe_in(entry)
-            # Record the concurrency of each ``flow.map`` that the journal does not have yet. Even a map that began
-            # during replay can be missing, if the previous worker stopped before it reached that map.
+            # Record the concurrency of each ``flow.map``, unless the journal has it already. This includes maps that
+            # began during replay, because the previous worker may have stopped before it reached them.
             entry.maps = {k: v for k, v in self._new_maps.items() if k not in self._recorded_maps}
             entry.decoded = self.decoded.for_entry(entry.events)
             entry.replies = self.replies.for_entry() if self.decoded.fit(entry.events) else {}
@@ -518,11 +526,10 @@ class WorkflowMachine:
         return isinstance(event, wire.Signal) and event.identity() in self._signal_ids
 
     def held_signals(self) -> dict[str, wire.Signal]:
-        """Return the signals that were taken by a ``receive`` task whose result the body has not awaited.
+        """Return the *held* signals, by signal number.
 
-        These are called *held* signals. The keys are their numbers.
-
-        This happens, for example, if the ``receive`` has lost a race.
+        A signal is held if a ``receive`` task has taken it, but the workflow function has not awaited that task. This
+        happens, for example, if the task has lost a race.
         """
         tasks = self.receiving_tasks
         self.receiving_tasks = {
@@ -537,8 +544,9 @@ class WorkflowMachine:
         changes = {number: True for number in held if number not in self._recorded_held}
         for number in self._recorded_held:
             count, _, name = number.partition(" ")
-            # A signal that has left ``held`` was awaited by the body, so record False for it. But skip a signal that
-            # this replay has yet to take: after a requeue, the body may not have reached its ``receive``.
+            # Record False for a signal that is no longer held, which means that the workflow has awaited it. But skip
+            # the signal if this replay has not taken it yet. After a requeue, the workflow may not have reached the
+            # ``receive`` call for that signal.
             if number not in held and int(count) <= self._signals_taken[name]:
                 changes[number] = False
         return changes
@@ -611,11 +619,11 @@ class WorkflowMachine:
         return self.outcome is not None and self.outcome.state in ("finished", "restarted")
 
     def is_over(self) -> bool:
-        """Return whether the body, the work that it has begun, and the undos have ended."""
+        """Return whether everything has ended: the workflow function, the work that it began, and the undos."""
         return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
 
     def is_deadlocked(self) -> bool:
-        """Return whether the body waits, but not for any step, child, timer or signal.
+        """Return whether the workflow function waits, but not for any step, child, timer or signal.
 
         Only a cancellation or the workflow's timeout could then wake it.
         """
@@ -625,7 +633,7 @@ class WorkflowMachine:
         return is_idle and bool(self.loop.tasks) and not self.receivers
 
     def sleeps_beyond(self, at_ms: float) -> bool:
-        """Return whether the body waits only for timers and retries that are due after ``at_ms``."""
+        """Return whether the workflow function waits only for timers and retries that are due after ``at_ms``."""
         return not self.receivers and all(
             command.at > at_ms for command in chain(self.open.values(), self.pending)
         )
@@ -640,8 +648,9 @@ class WorkflowMachine:
     def failure(self, error: BaseException) -> Failure:
         """Return how the workflow can go on after it has failed with this error.
 
-        A requeue repeats a failed command only if the body has begun no other work since that failure. If the body
-        itself has raised the error, a requeue with new code may succeed, unless steps were already undone.
+        A requeue repeats a failed command only if the workflow function has begun no other work since that failure. If
+        the workflow function itself has raised the error, a requeue with new code may succeed, unless steps were
+        already undone.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
         # ``final`` lists the failures that a requeue must not repeat. A child workflow that cannot be resumed is one of
@@ -651,8 +660,8 @@ class WorkflowMachine:
         # A step whose undo has run must not be repeated either. Its retry would have the same idempotency key, and so
         # would get the old result, which was undone.
         final += [command for command in failed if command.was_undone]
-        # Only a requeue can retry a failed undo. So if an undo has failed, allow a requeue despite the failures in
-        # ``final``, and leave those failures out of what it retries.
+        # If an undo has failed, allow a requeue, because nothing else can retry the undo. That requeue must still skip
+        # the commands in ``final``, so remove them from the list to retry.
         if undo := next((command for command in failed if command.row.undoes), None):
             failed = [command for command in failed if command not in final]
             final = []
@@ -666,7 +675,8 @@ class WorkflowMachine:
             needs_fork = bool(final) or cause not in failed or is_cancelled
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
-        # If an undo has failed too, report the step that made the body fail, so that a fork runs that step again.
+        # If both the workflow function and an undo have failed, report the step that made the function fail. A fork
+        # then runs that step again.
         if undo is not None and self._body_error is not None:
             cause = self._cause_of(self._body_error) or undo
         redo = wire.Redo(
@@ -725,7 +735,7 @@ class WorkflowMachine:
         return [*self._signals.values(), *seen, *([wire.Asked(asked)] if asked else [])]
 
     def close(self) -> None:
-        """Close the body's coroutines.
+        """Close the workflow function's coroutines.
 
         Their ``finally`` blocks run, but cannot start any work. The machine cannot be used afterwards.
         """
@@ -753,7 +763,7 @@ class WorkflowMachine:
             self._random.seed(self._seed)
 
     def memo(self, owner: str) -> OwnMemo:
-        """Return the store for the results of validating one event's values.
+        """Return the store that keeps the validation results for the values of one event.
 
         Replays read the stored results, so they all get the same values. ``owner`` names the event: the workflow's
         start, a result or a signal.
@@ -761,7 +771,7 @@ class WorkflowMachine:
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
     def discard_output(self, command: Command) -> None:
-        """Note that the body does not use a step's result, so that the step's streamed output will be discarded."""
+        """Mark a step's streamed output to be discarded, because the workflow does not use the step's result."""
         if command.kind == "step" and not self.is_replaying:
             self.discarded.append(command.first_number)
 
@@ -773,7 +783,7 @@ class WorkflowMachine:
     async def compensate(self, *, only_dropped: bool = False) -> None:
         """Undo the steps that have succeeded, newest first.
 
-        With ``only_dropped``, undo only the steps that the body has cancelled, but that have succeeded anyway.
+        With ``only_dropped``, undo a step only if the workflow function cancelled it and it succeeded anyway.
         """
         await self._until(
             lambda: not any(command.undo for command in (*self.pending, *self.open.values()))
@@ -793,7 +803,7 @@ class WorkflowMachine:
             self.undos.pop(command, None)
 
     def _is_final_failure(self, command: Command) -> bool:
-        """Return whether a command has failed, and the body has begun other work since.
+        """Return whether a command has failed, and the workflow function has begun other work since.
 
         A requeue does not retry such a command.
         """
@@ -811,8 +821,11 @@ class WorkflowMachine:
     ) -> TakenSignal | None:
         """Return the oldest unread signal with a name in ``types``.
 
-        Signals whose values do not match their types are dropped. Such a signal may be postponed instead, to wait for
-        compatible code, if its name is in ``may_wait`` and no other unread signal has a name in ``types``.
+        A signal is dropped if its value does not match its type. But it may be postponed, to wait for compatible code,
+        if both of these hold:
+
+        - Its name is in ``may_wait``.
+        - No other unread signal has a name in ``types``.
         """
         self.backlog.note_receive(types)
         while arrival := next(self._arrivals(types), 0):
@@ -928,10 +941,10 @@ class WorkflowMachine:
             self._signal_ids[identity] = self._signal_ids.pop(identity)
 
     def answer(self, number: str, reply: wire.UpdateReply) -> None:
-        """Record the body's answer to an update.
+        """Record the workflow function's answer to an update.
 
-        The sender may act on the answer, so what led to the answer must not change. Therefore a requeue will not retry
-        the steps that failed before this call.
+        After this call, a requeue no longer retries the steps that have failed so far. A retry could change the events
+        that led to the answer, and the update's sender may already have acted on that answer.
         """
         stored = self.replies.answer(number, reply)
         signal = self.replies.updates[number]
@@ -1055,7 +1068,7 @@ class WorkflowMachine:
         return Outcome("failed", error)
 
     async def _drain(self) -> None:
-        """Clean up after the body has ended.
+        """Clean up after the workflow function has ended.
 
         Cancel its remaining asyncio tasks, as ``asyncio.run`` does. Then wait until its steps and children have ended.
         """
@@ -1123,9 +1136,9 @@ class WorkflowMachine:
         if command is None:
             # The event is for a timer that the current code has cancelled, so ignore it.
             return
-        # A placeholder stands for a timeout that the current code lacks. If the journal says that it has expired, the
-        # code is incompatible. This does not apply to a fork that has already asked for all work that it reuses,
-        # because the timeout cannot affect that work.
+        # The code is incompatible if a timeout expired in the journal, but the code has no such timeout (the command is
+        # then a placeholder). A fork is exempt once it has asked for all the work that it reuses, because the timeout
+        # cannot affect that work.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         if command.kind == "timer":
@@ -1160,8 +1173,8 @@ class WorkflowMachine:
         command = self._close_unsuccessful(failed.number)
         command.can_resume = failed.can_resume
         command.was_undone = failed.was_undone
-        # If the journal is full and the body is about to be cancelled, do not raise the command's error in the body.
-        # The error would start cleanup code, which the cancellation would then interrupt.
+        # If the journal is full and the workflow function is about to be cancelled, do not raise the command's error in
+        # the workflow function. The error would start cleanup code, which the cancellation would then interrupt.
         if self._overflow is not None and self.is_cancel_held():
             self._stopped.append(command)
         elif not command.done():
@@ -1273,7 +1286,10 @@ class WorkflowMachine:
                 command.must_stop |= command.kind in CHILD_KINDS
 
     def is_cancel_held(self) -> bool:
-        """Return whether a cancellation was requested, but is held back from the body until running work has ended."""
+        """Return whether a requested cancellation has yet to be delivered to the workflow function.
+
+        The delivery waits until running work has ended.
+        """
         return self.is_cancel_requested and not self._is_cancel_delivered
 
     def _may_be_running(self, command: Command) -> bool:

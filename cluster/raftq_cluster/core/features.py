@@ -64,7 +64,8 @@ def _names_in(operation: Any) -> Iterator[str]:
         yield from _used_fields(op.Configure, operation)
     elif operation[KIND] == op.CHANGE_SETTINGS:
         yield from _used_fields(op.Configure, operation.settings)
-        # Yield every named setting too, because a setting that is being removed is None, and so was skipped above.
+        # The line above skips a setting that is being removed, because its value is None. To cover such settings, yield
+        # every name in ``operation.fields``.
         for name in operation.fields:
             yield f"Configure.{name}"
 

@@ -106,8 +106,8 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
-        # The second argument names the queues whose pending deletions matter to the read. It is empty because deleting
-        # records does not change the statistics.
+        # Pass an empty list of queues, so that the read ignores pending deletions. Deleting records does not change the
+        # statistics.
         rows, coverage = await self._read(generator, ())
         periods = [
             wire.Period(

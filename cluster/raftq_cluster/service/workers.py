@@ -26,9 +26,9 @@ from raftq_cluster.service.lru import Lru
 # The most workers that a node tracks. It is above the default ``max_connections``, so that all connected workers
 # normally fit.
 MAX_WORKERS: Final = 5_000
-# The most ended workers that a node lists, including those that it has learned of from other nodes.
+# A node lists at most this many ended workers. The limit includes the workers that other nodes have reported.
 MAX_ENDED: Final = 1_000
-# A worker whose claims name more queues than this counts as several workers towards ``MAX_WORKERS``.
+# A worker counts as several workers towards ``MAX_WORKERS`` if its claims list more than this many queue names.
 _NAMES_PER_WORKER: Final = 200
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day

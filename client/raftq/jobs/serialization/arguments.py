@@ -47,7 +47,7 @@ _DECORATOR_ADVICE: Final = (
 class Result:
     """Encodes and decodes the results of one function, by its return type hint. Workflow steps use this class."""
 
-    # True if the function is implemented by an external program, whose results raftq has not encoded.
+    # True if an external program implements the function. In that case, raftq has not encoded the results.
     is_external = False
 
     # Set by _read_hints.

@@ -155,7 +155,10 @@ class DaemonThreads:
     def _post_result(
         self, future: "asyncio.Future[Any]", result: object, error: BaseException | None
     ) -> None:
-        """Pass a result to the event loop. One wake-up of the loop serves all results that arrive until it runs."""
+        """Pass a result to the event loop.
+
+        If a delivery is already scheduled, that delivery includes this result, so the loop is not woken again.
+        """
         self._results.append((future, result, error))
         if self._is_delivery_scheduled:
             return

@@ -103,10 +103,10 @@ class FallbackRenewer:
 
 
 async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[Task]:
-    """Return the current versions of those ``known`` tasks that the worker still holds.
+    """Return the tasks in ``known`` that the worker still holds, with their current versions.
 
-    The known versions may be outdated, because the event loop may have been blocked before it read the response to its
-    own renewal.
+    The versions in ``known`` may be outdated. The event loop may have sent a renewal, and then been blocked before it
+    read the response.
     """
     current = await client.tasks(
         id=known, claimant=client.claimant, limit=len(known), omit_values=True

@@ -1,7 +1,7 @@
 """Add the running job to every record of Python's ``logging``.
 
-The attributes have a prefix, because ``logging`` raises if the ``extra`` of a call names an attribute that the record
-has already, and programs commonly pass ``job_id`` there.
+The names of the added attributes have a prefix, to avoid a conflict with ``extra={"job_id": ...}``, which is common in
+logging calls. ``logging`` raises an error if a key in ``extra`` is already an attribute of the record.
 """
 
 import logging

@@ -40,9 +40,9 @@ _DEFAULTS: Final = {
 # The exceptions that mean a failure of the database, the connection or a statement. OSError includes TimeoutError.
 FAILURES: Final = (OSError, UnicodeEncodeError, psycopg.Error)
 
-# These timeouts end the session of a frozen or disconnected node, which releases its locks and its connection slot.
-# They must not be set on a session that a pooler shares with other clients. The first statement detects a pooler, which
-# reports a made-up process id to its clients.
+# These timeouts end the session of a frozen or disconnected node, to free the session's locks and connection slot. The
+# timeouts must not be set if a pooler shares the session with other clients. So the first statement checks for a
+# pooler. It compares process ids, because a pooler reports a made-up id to its clients.
 _SET_SESSION: Final = """
 DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
     RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';

@@ -133,9 +133,10 @@ def recipients(
 
 
 def started_by(state: State, operation: op.Modify) -> dict[tuple[str, str], op.Insert]:
-    """Return the workflows that a modification inserts under an unused key, indexed by ``(queue, key)``.
+    """Return the new workflows that can receive signals from the modification that inserts them.
 
-    They can receive the same modification's signals. If it sends no signals, the result is empty.
+    A workflow is included only if it is inserted under an unused key. The result is indexed by ``(queue, key)``. It is
+    empty if the modification sends no signals.
     """
     started = {}
     for insert in starmap(op.Insert, operation.inserts if op.more_of(operation).posts else ()):
@@ -180,7 +181,10 @@ def bytes_of(post: op.Post, operation: op.Modify) -> int:
 def backlog_refusal(
     state: State, operation: op.Modify, tasks: Sequence[Recipient]
 ) -> Refused | None:
-    """Refuse a modification's signals if one of their recipients, ``tasks``, has too many unread messages."""
+    """Refuse a modification's signals if a recipient has too many unread messages.
+
+    ``tasks`` has the recipient of each signal.
+    """
     sizes: dict[str, int] = {}
     # Also check each task that this modification changes: a dead letter accepts signals again once it is requeued.
     changed = {change[CHANGE_ID] for change in operation.changes}
@@ -229,7 +233,7 @@ def deliver(state: State, operation: op.Modify, tasks: Sequence[Recipient]) -> t
 
 
 def receipts_refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Refuse signals whose delivery receipts must be stored in the idempotency table, if that table is full."""
+    """Return a refusal if the idempotency table is full, and a signal needs to store its delivery receipt there."""
     keys = [_receipt_key(op.Post(*post), operation) for post in op.more_of(operation).posts]
     return state.keys.refusal(operation, op.header_of(operation)) if any(keys) else None
 

@@ -87,7 +87,9 @@ class GcIndex:
 
 
 def rotating_slice(items: Iterable[_Item], count: int, number: int) -> Iterator[_Item]:
-    """Divide ``count`` items into windows of ``MAX_SCANNED``, and return the window ``number``, wrapping around.
+    """Return one window of up to ``MAX_SCANNED`` items. ``count`` is the total number of items.
+
+    ``number`` selects the window, and wraps around after the last window.
 
     The items before that window are skipped one by one, which is much faster than examining them.
     """

@@ -11,8 +11,9 @@ MAX_BATCH_REQUESTS: Final = 1_024
 # If starting a batch of requests takes more CPU time than this, the connection switches to smaller batches, and takes
 # turns with other clients.
 LONG_BATCH_S: Final = 0.002
-# This lower limit replaces ``MAX_IN_FLIGHT`` for a connection whose batch has exceeded ``LONG_BATCH_S``, until its
-# pending requests are answered. Two is enough to read one request while the previous request is written to the log.
+# After a batch exceeds ``LONG_BATCH_S``, its connection gets this lower limit in place of ``MAX_IN_FLIGHT``. The lower
+# limit applies until the connection's pending requests are answered. Two is enough to read one request while the
+# previous request is written to the log.
 MAX_IN_FLIGHT_AFTER_LONG: Final = 2
 # If the requests of a batch have at least this average size, the batch may be slow, so its CPU time is measured.
 LARGE_BYTES: Final = 1_024

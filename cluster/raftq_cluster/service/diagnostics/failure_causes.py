@@ -33,7 +33,7 @@ from raftq_cluster.service.refusals import Refusal
 
 # How many tasks without an error are sampled, to compare them with the failed tasks.
 MAX_OTHERS: Final = 50
-# Sample size of the completed tasks, whose workers are compared with the workers of the failed tasks.
+# How many completed tasks are sampled. Their workers are compared with the workers that ran the failed tasks.
 MAX_DONE: Final = 200
 MAX_VALUE_BYTES: Final = 16 * 1024  # a task with a larger value is skipped
 # Only this many fields of a task's JSON value are examined.
@@ -78,7 +78,8 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     # retried have not moved, so both are the same queue.
     if request.retried:
         failure = failure._replace(origin=failure.queue)
-    # Use the sample instead of the newest tasks, which could be alike merely because they were enqueued together.
+    # Read a sample of failed tasks of all ages. The newest tasks alone could be alike merely because they were enqueued
+    # together.
     failed = await _read_tasks(service, failure.queue, failure.sample)
     failed_traits = [_traits_of_task(row) for row in failed]
     other_traits = await _traits_of_successes(service, failure.origin) or [
@@ -117,7 +118,10 @@ def failure_documents(
 
 
 async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()) -> list[TaskRow]:
-    """Read tasks of a queue, skipping those with large values. Return [] if they are forbidden or damaged."""
+    """Read tasks of a queue, and skip tasks with large values.
+
+    Return [] if the read is forbidden, or if it finds damaged data.
+    """
     limit = len(ids) or MAX_OTHERS
     query = Tasks(queue, "", ids, limit, omit_values=False, max_value_bytes=MAX_VALUE_BYTES)
     try:

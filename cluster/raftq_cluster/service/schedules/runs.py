@@ -57,10 +57,13 @@ def open_runs(schedule: StoredSchedule) -> Tasks:
 def advance(
     task: wire.Task, schedule: StoredSchedule, runs: Sequence[wire.Task], run_id: str
 ) -> wire.ModifyRequest:
-    """Return the modification that handles a due schedule, whose ``task`` the scheduler has just claimed.
+    """Return the modification that handles a due schedule. The scheduler has just claimed the schedule's ``task``.
 
-    It stores the schedule's next due time. It also inserts a new run with the id ``run_id``, unless one of the
-    unfinished ``runs`` prevents that, or the new run would already have expired.
+    The modification stores the schedule's next due time. It also inserts a new run with the id ``run_id``, except in
+    two cases:
+
+    - An unfinished run in ``runs`` prevents a new run.
+    - The new run would already have expired.
     """
     # Check that the schedule may enqueue into its target queue. A schedule that was imported from a backup has not been
     # validated yet.

@@ -84,7 +84,7 @@ class Elections:
         self._yielded_term = 0
         self._vote_term = 0  # the term in which this node last campaigned
         self._votes: set[str] = set()
-        # The term whose leader has asked this node to take over the leadership; 0 if none has.
+        # The term in which the leader asked this node to take over. It is 0 if there is no such request.
         self._transfer_term = 0
         # The term of the election that this node started for a leadership transfer; otherwise 0.
         self._forced_term = 0

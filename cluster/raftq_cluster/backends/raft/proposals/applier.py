@@ -30,8 +30,8 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 
 _log: Final = logging.getLogger(__name__)
 
-# How many recent entries keep their state hash, so that ``hash_check`` can compare it with those of other members. That
-# is over a second of entries at full speed, which is enough because members send hashes ten times a second.
+# The state hash is kept for this many recent entries, so that ``hash_check`` can compare hashes between members. At
+# full speed, these entries cover over a second. That is enough, because members send hashes ten times a second.
 CHAINS_KEPT: Final = 4_096
 
 

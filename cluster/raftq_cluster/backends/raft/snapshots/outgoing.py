@@ -42,7 +42,8 @@ class Sources(NamedTuple):
 class OutgoingSnapshot:
     """One transfer of the snapshot in ``file``.
 
-    Until ``close``, ``on_ready`` is called whenever ``read_at`` has more bytes to return.
+    The transfer calls ``on_ready`` whenever more bytes become available from ``read_at``. These calls stop when the
+    transfer is closed.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class OutgoingSnapshot:
         return self._start + len(self._buffer)
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Return up to ``size`` bytes from ``offset``, or none if they have not been read yet."""
+        """Return up to ``size`` bytes from ``offset``. The result is empty if those bytes are not buffered yet."""
         if not self._start <= offset <= self._end:
             self._start = offset
             self._buffer.clear()

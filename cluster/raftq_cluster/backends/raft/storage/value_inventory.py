@@ -61,7 +61,7 @@ class ValueInventory:
         self._unused_bytes: dict[int, int] = {}
         self._total_unused_bytes = 0
         self.sparse: deque[int] = deque()
-        """The mostly unused files whose live values still have to be moved out, as of the last snapshot."""
+        """The files to empty. They were mostly unused at the last snapshot, but still have live values to move out."""
         self._always_sparse: set[int] = set()
         # A reader takes a hold to keep the files in use from being deleted. To tell which files a hold covers, this
         # counter timestamps three events: adding a file, finding it unused, and taking a hold.
@@ -137,7 +137,10 @@ class ValueInventory:
 
     @contextmanager
     def treated_as_sparse(self, numbers: set[int]) -> Iterator[None]:
-        """Within this context, have the live values moved out of these files, even if they are mostly in use."""
+        """Within this context, treat the files in ``numbers`` as sparse, even if they are mostly in use.
+
+        As a result, their live values are moved to other files.
+        """
         self._always_sparse = numbers
         self.sparse.extend(sorted(numbers.difference(self.sparse)))
         try:
@@ -195,7 +198,10 @@ class ValueInventory:
             self.release(hold)
 
     def deletable(self) -> list[int]:
-        """Return the unused files that no reader still protects. They stay listed until ``note_deleted``."""
+        """Return the files that can be deleted: they are unused, and no reader's hold protects them.
+
+        Later calls return the same files again, until their deletion is reported with ``note_deleted``.
+        """
         holds = self._holds.items()
         added_at = self._added_at
         return [
