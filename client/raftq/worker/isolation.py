@@ -1,4 +1,6 @@
-"""Run a suspect alone: a task whose leases have expired twice in a row, and that may crash its workers.
+"""Run a task alone if it may be crashing its workers.
+
+A task is such a *suspect* if its leases have expired twice in a row.
 
 A crash lets the leases of all tasks in the process expire, so it does not show which task caused it. A suspect
 therefore starts only when the worker's other runs have ended, and the worker claims nothing until the suspect has ended

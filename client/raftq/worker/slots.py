@@ -39,8 +39,8 @@ class Slots:
     def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
         """Create a run for each claimed task, and start as many as there are free slots.
 
-        Return the runs whose tasks may have crashed earlier workers. They are not started here: the caller must run
-        them alone or release them.
+        A run is not started if its task may have crashed earlier workers. Return these runs. The caller must run them
+        alone or release them.
         """
         self._shared = services.shared
         claimed_s = services.clock.monotonic()

@@ -74,7 +74,7 @@ class TaskFilter(NamedTuple):
         return _has_text(text, task.id, key_of(shared.optional), value)
 
     def has_text(self, row: TaskRow) -> bool:
-        """Return whether a task, whose value must be loaded, matches ``text``."""
+        """Return whether a task matches the filter's text. The task's value must be loaded."""
         return _has_text(self.text, row.id, key_of(row.optional), row.data)
 
     def costs(self) -> tuple[int, int, int]:

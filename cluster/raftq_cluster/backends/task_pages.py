@@ -128,9 +128,8 @@ class TaskPages:
         cached = self._cache.get(listing)
         is_bounded = request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
-            # If this request continues a search whose listing is no longer cached, rebuild the whole listing now,
-            # ignoring ``SEARCH_STEPS``. Otherwise concurrent searches could keep evicting each other's listings, and
-            # never finish.
+            # Concurrent searches could keep evicting each other's listings from the cache, and never finish. So if this
+            # request continues a search, rebuild the whole listing now, without the limit ``SEARCH_STEPS``.
             is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
             cached = _CachedListing(machine, machine.index, runs, _build(machine, listing, runs))
@@ -194,13 +193,12 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
 def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[None]:
     """Add the tasks of a listing to ``runs``, and yield between steps.
 
-    If ``listing.after`` is set, these are the tasks that depend on that task. Otherwise they are the tasks of
-    ``listing.queue``.
+    If ``listing.after`` names a task, add the tasks that depend on it. Otherwise add the tasks of ``listing.queue``.
     """
     name, awaited_id, wanted, readable = listing
     if awaited_id:
-        # Drop the tasks of queues that the caller may not see before applying the filter. Otherwise the length of a
-        # page would reveal whether those hidden tasks match the filter.
+        # The length of a page must not reveal whether hidden tasks match the filter. So first drop the tasks of queues
+        # that the caller may not see, and then apply the filter.
         followers = machine.links.dependents.get(awaited_id, {}).values()
         queues = {task.queue.name for task in followers}
         queues = (
@@ -303,8 +301,8 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
 def _tasks_after(runs: Sequence[_Run], last_seq: int) -> list[tuple[int, Task]]:
     """Merge the sorted ``runs``, and return the next batch of ``(insertion number, task)`` after ``last_seq``.
 
-    The batch is sorted and has no duplicates. It is empty only if no task is left. The merge sorts one slice of each
-    run together, which is faster in Python than updating a heap for each task.
+    The batch is sorted and has no duplicates. It is empty only if no task is left. The merge joins one slice from each
+    run, and sorts the result. In Python, that is faster than updating a heap for each task.
     """
     rests = [(run, bisect_right(run.seqs, last_seq)) for run in runs]
     rests = [(run, start) for run, start in rests if start < len(run.seqs)]

@@ -37,11 +37,11 @@ Raw: TypeAlias = tuple[Any, ...]
 class Event(NamedTuple):
     """An event with named fields.
 
-    ``queue`` is the queue in which the task was before the event, or the pattern whose settings changed. ``by`` is the
-    claimant that made the change; for ``EXPIRED``, the claimant whose lease expired. For ``CLAIMED``, ``ms`` is how
-    long the task had been ready. Otherwise it is the time at which the task becomes ready, and 0 means now. ``to`` is
-    the queue to which the task was moved. If tasks are claimed as a batch, ``batch_size`` is set only in the
-    ``CLAIMED`` event of the last task.
+    - ``queue``: the task's queue before the event, or the pattern whose settings changed.
+    - ``by``: the claimant that made the change. In an ``EXPIRED`` event, the claimant whose lease expired.
+    - ``ms``: when the task becomes ready, or 0 for now. In a ``CLAIMED`` event, how long the task had been ready.
+    - ``to``: the queue to which the task was moved.
+    - ``batch_size``: for tasks that are claimed as a batch. It is set only in the last task's ``CLAIMED`` event.
     """
 
     kind: int

@@ -35,7 +35,7 @@ DOC_DEPEND: Final = "doc_depend"
 DOC_LEASE: Final = "doc_lease"
 # The failed part is one of the doc sets that a ``ClaimDocs`` operation tried to claim.
 DOC_CLAIM: Final = "doc_claim"
-# The failed part is the task that a ``ClaimDocs`` operation names, whose lease the docs were to share.
+# The failed part is the task named in a ``ClaimDocs`` operation. The docs were meant to share that task's lease.
 TASK: Final = "task"
 
 # The values of ``FailedPart.reason`` and ``FailedDoc.reason``.
@@ -350,7 +350,7 @@ def store_full(limit_name: str, limit: int, advice: str = "") -> Refused:
 
 
 class NotDone(NamedTuple):
-    """The operation was not applied, or its outcome is unknown. The state machine never returns it.
+    """The operation was not applied, or its outcome is unknown. The state machine never returns ``NotDone``.
 
     ``code`` is ``unavailable`` (certainly not applied) or ``outcome_unknown``.
     """
@@ -378,7 +378,8 @@ class QueueStats(NamedTuple):
     """Counts of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``.
 
     ``next_claim_at`` is the time from which the queue's rate allows the next claim. It can be in the past.
-    ``max_claims`` is the highest claim count among the tasks, while ``max_expired_leases`` is the setting of that name.
+    ``max_claims`` is the highest claim count among the tasks. ``max_expired_leases`` is not a statistic, but the
+    queue's setting of that name.
     """
 
     name: str
@@ -525,7 +526,7 @@ class SpaceUse(NamedTuple):
 
 
 class NamespaceStats(NamedTuple):
-    """The counts of a namespace: its ``docs``, the docs that are ``claimed``, and its non-empty doc ``sets``."""
+    """How many docs, claimed docs and non-empty doc sets a namespace has."""
 
     name: str
     docs: int

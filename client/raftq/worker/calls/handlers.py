@@ -145,7 +145,7 @@ class HandlerChannel:
     def change_contents(
         self, value: object = UNSET, job_header: dict[str, Any] | None = None
     ) -> None:
-        """Set a new value or job header for the task, which ``LeaseRenewer`` stores in the background.
+        """Set a new value or job header for the task. ``LeaseRenewer`` stores the change in the background.
 
         Each call overwrites both arguments of the previous call, even if they have not been stored yet. So one handler
         must use either ``value`` or ``job_header``, and never alternate between them.

@@ -1,10 +1,13 @@
 """The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``.
 
-While a node cannot write, its clients cannot renew their leases. So the first entry afterwards must be the marker
-``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``). The database writes the marker before any append
-that has missed its deadline. The node cannot decide that alone, because a frozen server still executes an append that
-the node has long given up on. After an outage that the node knows of, such as a lost connection or a freeze of its
-process, it forces the marker by passing the deadline 0.
+While a node cannot write, its clients cannot renew their leases. So the first entry after such an outage must be the
+marker ``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``).
+
+The node cannot detect every outage itself: a frozen server can still execute an append long after the node has given
+up. So the database writes the marker before any append that has missed its deadline.
+
+The node does know of some outages, such as a lost connection or a freeze of its own process. It then forces the marker
+by passing the deadline 0.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -181,9 +184,10 @@ class LogConnection:
         return await self._fetch(self._peek_sql, *arguments)
 
     async def read(self, after: Position, inbox_seen: str | None) -> list[Row]:
-        """Return the entries after ``after``, up to ``MAX_ROWS`` and about ``MAX_BYTES``.
+        """Return the entries that follow the position ``after``, up to ``MAX_ROWS`` and about ``MAX_BYTES``.
 
-        The first row may be the notice ``NEW_SERVER``, or ``INBOX`` if there are tasks newer than ``inbox_seen``.
+        The first row may be a notice instead of an entry: ``NEW_SERVER`` or ``INBOX``. The notice ``INBOX`` means that
+        the inbox table has tasks newer than ``inbox_seen``.
 
         Raises:
             NotInLogError: the log does not have ``after``.

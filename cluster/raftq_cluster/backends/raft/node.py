@@ -610,9 +610,9 @@ class RaftNode:
                 load = self.load()
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
                 has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
-                # This follower's disk is full. Let it catch up from a snapshot if the leader's state is at least a
-                # quarter smaller than the follower's, and so may fit. Skip that size test if the leader has already
-                # dropped log entries that the follower needs, because then only a snapshot can help.
+                # This follower's disk is full. Let it catch up from a snapshot in two cases:
+                # - The leader's state is at least a quarter smaller than the follower's, and so may fit.
+                # - The leader has already dropped log entries that the follower needs, so only a snapshot can help.
                 if has_shrunk or progress.next < self._wal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
@@ -674,7 +674,7 @@ class RaftNode:
         self.engine.fail(f"{evidence}: the node stops, and {path} says what to do")
 
     def _mark_diverged(self, report: str) -> str:
-        """Write ``report`` into the data directory, which keeps the node from starting with that directory again.
+        """Keep the node from starting with this data directory again, by writing ``report`` into the directory.
 
         Return the report's path, for the error message. If the write fails, return a pointer to the documentation.
         """

@@ -40,8 +40,8 @@ class PeerRpc:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._handlers: dict[str, Handler] = {}
-        # ``engine.process`` is a random number that is drawn at each start. Requests are numbered from it, so that a
-        # late reply to a request from before a restart matches no new request.
+        # After a restart, a late reply to an old request must not match a new request. So request numbers begin at
+        # ``engine.process``, a random number that is drawn at each start.
         self._last_number = engine.process
         self._pending_replies: dict[int, asyncio.Future[RpcReply]] = {}
         self._tasks: set[asyncio.Task[None]] = set()

@@ -24,8 +24,8 @@ def moving(name: str) -> Refused:
 def admit(state: State, operation: Any) -> Any:
     """Return the operation to run, or a refusal if it names a prefix that this shard does not serve.
 
-    A claim or a renewal is trimmed instead: the queues or tasks of such prefixes are removed from it, and the rest
-    runs. So a worker keeps serving its other queues while one prefix moves. If nothing is left, it is refused too.
+    A worker must keep serving its other queues while one prefix moves. So a claim or a renewal only loses the queues or
+    tasks that this shard does not serve, and the rest of it runs. It is refused if nothing is left.
     """
     kind = operation[KIND]
     if kind == op.RENEW:
@@ -71,9 +71,9 @@ def _closed_queue_of(state: State, id_: str) -> str:
 
 
 def _claimed(state: State, operation: Any) -> str:
-    """Look up the earlier claim that has this operation's idempotency key.
+    """Return a queue or namespace that an earlier claim used, but that this shard no longer serves.
 
-    Return a queue or namespace of that claim which this shard no longer serves, or "" if there is none.
+    The earlier claim is found by this operation's idempotency key. Return "" if there is no such queue or namespace.
     """
     record = state.keys.get(record_key_of(operation))
     outcome = None if record is None else record.outcome()

@@ -40,7 +40,8 @@ def digest(state: State) -> str:
 class IncrementalDigest:
     """Calculates a digest of the state as it was when this object was created. Each iteration step hashes one slice.
 
-    Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
+    Close this object if you do not iterate to the end. The attribute ``result`` is "" until the digest is complete, and
+    then has 32 hexadecimal digits.
 
     A record whose value is on disk cannot be hashed yet, so it goes into ``unloaded``. The caller must load those
     values, and pass the records to ``add_loaded``.
@@ -82,9 +83,9 @@ class IncrementalDigest:
                 break
 
     def add_loaded(self, records: list[Record]) -> None:
-        """Hash the records that were set aside in ``unloaded`` because their values were on disk, and clear that list.
+        """Hash the records whose values the caller has loaded from disk, and clear ``self.unloaded``.
 
-        ``records`` are those same records, after the caller has loaded their values.
+        Pass the records that were set aside in ``self.unloaded``, now with their values.
         """
         for record in records:
             self._add(record)

@@ -20,8 +20,8 @@ from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_cha
 from raftq_cluster.core.tables.functions import Function, declared_queue, function_of
 from raftq_cluster.core.tables.gc_index import GcIndex
 
-# How long a doc set without docs is kept after it was last written or held, so that a client can still refer to the
-# set's version. The time must be long enough for retries and a failover.
+# An empty doc set is kept for this long, so that a client can still refer to the set's version. The time counts from
+# when the set was last written or held. It must be long enough for retries and a failover.
 EMPTY_WINDOW_MS: Final = 300_000
 # Above this many empty sets, the oldest unheld ones are deleted early.
 MAX_EMPTY_SETS_KEPT: Final = 100_000
@@ -49,7 +49,7 @@ def charged_name(namespace: str, key: str) -> str:
 
 
 class Doc(NamedTuple):
-    """One doc. Its version, claimant and lease are not here, because all docs with its key share them (``Lock``)."""
+    """One doc. All docs with the same key share a ``Lock``, which has their version, claimant and lease."""
 
     id: str
     key: str
@@ -182,7 +182,7 @@ class DocStore:
         self.gc_index = GcIndex()  # the namespaces whose names ask for garbage collection
         # The options of each declared job or workflow function, by queue. They are parsed from the declaring docs.
         self.functions: dict[str, Function] = {}
-        # The queues whose function declaration has changed, and which ``State.update_redeclared`` has yet to process.
+        # The queues whose function declaration has changed. They wait here for ``State.update_redeclared``.
         self.redeclared: list[str] = []
         self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # ``size_bytes``, broken down by prefix
@@ -334,8 +334,9 @@ class DocStore:
         """Delete up to ``MAX_DELETED_SETS`` empty sets whose locks are no longer needed."""
         deletion_heap = self.deletion_heap
         stop_at_count = self._empty - MAX_DELETED_SETS
-        # Go through the items in the order of their deletion times, and drop the stale ones. Delete a set if it is due,
-        # or early if there are too many empty sets and no client holds it. Stop at the first set that must stay.
+        # Visit the heap's items in order of deletion time, and drop the stale ones. Delete each set that is due. While
+        # there are too many empty sets, also delete sets early, unless a client holds them. Stop at the first set that
+        # must stay.
         while deletion_heap and self._empty > stop_at_count:
             doc_set = self._set_to_delete(deletion_heap[0])
             if doc_set is not None:

@@ -64,10 +64,10 @@ class FailureTable:
             del self.tasks[key]
 
     def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
-        """Return the summary of an error, which must have tasks.
+        """Return the summary of an error. At least one task must have that error.
 
-        The summary has the ids of the ``examples`` newest tasks (``examples`` must be at least 1), and of up to
-        ``sample_size`` tasks of all ages.
+        The summary lists the ids of the newest tasks. The argument ``examples`` says how many, and must be at least 1.
+        The summary also lists up to ``sample_size`` ids of tasks of all ages.
         """
         tasks = self.tasks[key]
         row = _row(key, tasks.size, tasks.first().modified, tasks.last(examples))
@@ -109,8 +109,8 @@ class FailureTable:
 def _sample_positions(size: int, count: int) -> list[int]:
     """Return one position from each of up to ``count`` equal parts of ``range(size)``.
 
-    The offset in a part varies by the golden ratio, because a fixed stride could match a repeating pattern in the
-    tasks, and sample only one tenant, for example.
+    Evenly spaced positions could match a repeating pattern in the tasks. The sample might then have only one tenant,
+    for example. So the offset varies from part to part, by the golden ratio.
     """
     bounds = sorted({size * part // count for part in range(1, count + 1)} | {0})
     return [

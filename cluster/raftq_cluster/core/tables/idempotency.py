@@ -90,8 +90,8 @@ class Block:
     __slots__ = ("epoch", "records")
 
     def __init__(self, epoch: int) -> None:
-        # Tells which snapshots have yet to save this block: those whose number is above ``epoch``. The block must be
-        # copied for them before it changes; see ``copy_on_write``.
+        # A snapshot has yet to save this block if the snapshot's number is above ``epoch``. Such a snapshot needs a
+        # copy of the block before the block changes; see ``copy_on_write``.
         self.epoch = epoch
         self.records: dict[str, IdempotencyRecord] = {}
 
@@ -207,7 +207,8 @@ class IdempotencyTable:
     def mark_replayed(self, key: str) -> None:
         """Record that a client has retried a claim, and so has received its tasks.
 
-        ``leases.withdraw`` releases the tasks of a claim whose client has disconnected, but skips a retried claim.
+        This keeps ``leases.withdraw`` from releasing those tasks. That function normally releases a claim's tasks when
+        the client has disconnected.
         """
         block = self._block_of[key]
         save_before_change(self.copies, block)
@@ -244,8 +245,8 @@ class IdempotencyTable:
     def expire(self, now_ms: int) -> None:
         """Delete up to ``MAX_EXPIRED`` expired records from the front of the table.
 
-        A record that was imported from a store whose clock was ahead can expire far in the future, and would block all
-        records behind it. Such a record is moved to the back, and expires ``WINDOW_MS`` from now.
+        An imported record can expire far in the future, if the clock of its old store was ahead. Such a record must not
+        block the records behind it. So it is moved to the back, and expires ``WINDOW_MS`` from now.
         """
         latest = now_ms + WINDOW_MS
         for _ in range(MAX_EXPIRED):

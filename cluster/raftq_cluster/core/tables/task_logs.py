@@ -158,11 +158,12 @@ class TaskLogs:
 
     def __init__(self, id_: str, epoch: int) -> None:
         self.id = id_
-        # Snapshots are numbered. Before these logs change, they are copied for each running snapshot whose number is
-        # above ``epoch``; see ``copy_on_write``.
+        # A running snapshot needs a copy of these logs before they change, if the snapshot's number is above ``epoch``.
+        # See ``copy_on_write``.
         self.epoch = epoch
         self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
-        # Most workflows emit no output, so they share one empty stream until ``open_log`` creates their own.
+        # Most workflows emit no output, so all start with one shared empty stream. The method ``open_log`` gives a
+        # workflow its own stream.
         self.stream = _NO_STREAM
         self.attempt_start = 0  # the stream position at which the current attempt's output begins
         self.stream_bytes = 0

@@ -174,7 +174,8 @@ class Batch:
             ]
 
 
-# Adds one request to a batch. The arguments after the batch are ``rid``, ``name`` and ``rest`` of ``parser.Request``.
+# A handler adds one request to a batch. It is called as ``handler(batch, rid, name, rest)``. The last three arguments
+# are fields of ``parser.Request``.
 Handler: TypeAlias = Callable[[Batch, bytes, bytes, bytes], None]
 
 
@@ -276,7 +277,10 @@ def _help(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
 
 
 def _too_large(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
-    """Refuse a request whose body the parser skips. ``name`` is the request's verb, and ``rest`` its body's length."""
+    """Refuse a request whose body is too large. The parser skips that body.
+
+    The argument ``name`` is the request's verb, and ``rest`` is the length of the body.
+    """
     limit = batch.service.limits.max_body_bytes
     refusal = over_limit("too_large", f"a body of {int(rest)} bytes", "max_body_bytes", limit)
     if name == _CALL:

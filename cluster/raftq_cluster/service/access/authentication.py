@@ -120,7 +120,7 @@ class Authenticator:
         return TokenSession(service, digest, self.generation)
 
     def providers(self) -> list[sign_in.Provider]:
-        """Return the providers with whose accounts people can sign in on the dashboard."""
+        """Return the identity providers that people can use to sign in on the dashboard."""
         return [] if self._tokens is None else sign_in.providers(self._tokens.signed)
 
     async def sign_in(self, request: sign_in.SignInRequest, address: str) -> sign_in.SignedIn:

@@ -1,4 +1,4 @@
-"""Let the clients that read events search them one at a time, and limit the total CPU time of those searches."""
+"""Limit the total CPU time of clients' searches through events, and run those searches one at a time."""
 
 import asyncio
 from collections import defaultdict

@@ -483,9 +483,10 @@ class _Cancel(_Action):
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:
-        """Cancel a page of tasks. First cancel those of their ancestor workflows that match the filter.
+        """Cancel a page of tasks.
 
-        The ancestors are cancelled from the top down, even if they belong to a later page.
+        The tasks' ancestor workflows are cancelled first, from the top down, if they match the filter. That includes
+        ancestors that belong to a later page.
         """
         ancestry = self._ancestry
         listed = {task.id for task in tasks}
@@ -514,14 +515,14 @@ class _Cancel(_Action):
         is_shielded = len(ancestors) == MAX_DEPTH or any(
             member.id in self._ancestry.shielded for member in [task, *ancestors][:-1]
         )
-        # Ignore the shield (the workflow's protection against cancellation) of a dead-lettered child, because its
-        # workflow is waiting for an operator to requeue or cancel that child.
+        # A workflow can shield a child from cancellation. Ignore the shield if the child is dead-lettered, because the
+        # workflow is then waiting for an operator to requeue or cancel that child.
         is_shielded &= task.state != "failed"
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):
                 return is_shielded or task.parent not in cancelling
-        # No ancestor is being cancelled. A child that its workflow has shielded from cancellation is still left alone
-        # if the request filters by group, key prefix or time. These filters can match a child by accident.
+        # No ancestor is being cancelled. But a filter by group, key prefix or time can match a child by accident. So
+        # with such a filter, skip the child if its workflow has shielded it from cancellation.
         request = self._request
         return is_shielded and bool(request.group or request.key_prefix or request.since)
 

@@ -90,9 +90,9 @@ class _Access:
         self.task = next(iter(reply.tasks), None)
         now_ms = (await self._client.read(Time(), stale=True)).value
         modified = self.task.modified if self.task else 0
-        # The schedule may be stored on another shard, whose clock is ahead. So use the task's ``modified`` as the
-        # current time if it is later than this node's clock. Without shards, ignore a ``modified`` far in the future,
-        # because it must have been imported from a cluster with a wrong clock.
+        # The schedule may be stored on another shard, whose clock is ahead. So use the later of this node's time and
+        # the task's modification time. The exception is a modification time far in the future in a cluster without
+        # shards. Such a time must have been imported from a cluster with a wrong clock, so ignore it.
         is_imported = not self._client.shards and modified > now_ms + _MAX_SKEW_MS
         self.now_ms = now_ms if is_imported else max(now_ms, modified)
 

@@ -31,7 +31,7 @@ class _FormatSwitch(NamedTuple):
 class ConfigLog:
     """Wraps a ``core_api.Log`` and watches its ``CONFIG`` and ``FORMAT`` entries.
 
-    ``base`` and ``log_format`` are the member list and the format of the snapshot that precedes the log.
+    The snapshot that precedes the log provides the initial member list (``base``) and format (``log_format``).
 
     ``on_change`` is called when ``member_lists`` may have changed. The log refuses entries that switch to a format
     above ``max_format``, the highest format that this node can read.

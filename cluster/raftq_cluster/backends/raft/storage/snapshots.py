@@ -227,7 +227,7 @@ class SnapshotReader:
         yield self._file.read(self.size - self._frames_end, self._frames_end), b""
 
     def _read_chunk(self, frame: bytes, offset: int) -> bytes:
-        """Read and check the chunk whose header, ``frame`` (size and CRC), is at ``offset``."""
+        """Read and check a chunk. ``frame`` is the chunk's header (size and CRC), which was read at ``offset``."""
         reason = "a chunk is damaged"
         if len(frame) != _FRAME.size:
             raise self._corrupt_error(offset, reason)
