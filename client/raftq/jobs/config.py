@@ -62,7 +62,7 @@ class _ScheduleOptions(TypedDict, total=False):
 
 
 class WorkflowOptions(_CommonOptions, _ScheduleOptions, total=False):
-    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
+    """The options that ``@app.workflow`` shares with ``@app.job``. :meth:`raftq.App.job` describes them."""
 
     order: Literal["random", "fifo", "priority"] | None
 
@@ -74,7 +74,7 @@ class JobOptions(_CommonOptions, _ScheduleOptions, _ClaimOptions, total=False):
 
 
 class BatchJobOptions(_CommonOptions, _ClaimOptions, total=False):
-    """The options of ``@app.job`` that ``@app.batch_job`` has too."""
+    """The options that ``@app.batch_job`` shares with ``@app.job``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

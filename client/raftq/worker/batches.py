@@ -4,8 +4,8 @@ Each task keeps its own :class:`~raftq.worker.execution.TaskRun`, with its lease
 shared. The call is interrupted only when all its runs are, so a cancelled or lost task waits for the others.
 
 A failed call does not show which task is at fault. So it counts as an attempt of each task, but dead-letters a task
-only if that task was alone in the call. The error message may quote any of the tasks, so they store only the error's
-class.
+only if that task was alone in the call. The tasks store only the error's class, because the error message may quote any
+task of the batch.
 
 After a failed call, each retried task gets a ``max_batch``, the size of the largest batch that it may join. The first
 rule that applies sets it:
@@ -50,8 +50,8 @@ _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_j
 class BatchCall:
     """One call of a handler for a whole batch of tasks. The handler's arguments are the first task and this object.
 
-    The handler returns an outcome for each of :attr:`contexts` that it has not passed to :meth:`leave`. An outcome is
-    what the handler of a single task would return, or the exception that it would raise.
+    The handler returns one outcome for each task in :attr:`contexts`. Tasks that were passed to :meth:`leave` are left
+    out. An outcome is what the handler of a single task would return, or the exception that it would raise.
     """
 
     def __init__(self, services: WorkerServices, config: QueueConfig) -> None:
@@ -238,8 +238,8 @@ class BatchCall:
             backoff = self._config.policy.backoff
             delay_ms = round(backoff.longest_s(task.attempt) * 1_000)
             due_ms = self._services.client.clock.time_ms() + delay_ms
-            # Instead of adding random jitter, round the due time down to a multiple of ``step_ms``, so that tasks that
-            # fail at about the same time are retried in one batch.
+            # Tasks that fail at about the same time should be retried in one batch. So add no random jitter, and round
+            # the due time down to a multiple of ``step_ms``.
             step_ms = int(delay_ms * backoff.jitter / 2)
             delay_ms -= due_ms % max(1, step_ms) + (step_ms if is_early else 0)
         return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")

@@ -53,8 +53,8 @@ def restoring_signal_handlers() -> Iterator[None]:
 def call_on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     """Call ``on_signal`` on SIGTERM and SIGINT until the running event loop closes. Enter it in the main thread.
 
-    A child that is forked inside the ``with`` block has the default actions for these signals, and for those that were
-    given to ``install_signal_handlers``.
+    If a child process is forked inside the ``with`` block, SIGTERM and SIGINT have their default actions in that child.
+    The same applies to the signals that were passed to ``install_signal_handlers``.
     """
     loop = asyncio.get_running_loop()
     on_each_signal = debounced(on_signal, loop.time)

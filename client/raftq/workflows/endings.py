@@ -155,8 +155,8 @@ class Endings:
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
-            # A task that has already run as a plain job must not start again as a workflow. ``is_started_job`` may know
-            # that only from the count of expired leases, so keep this release from resetting the count.
+            # A task that has run as a plain job must not start again as a workflow. The count of expired leases may be
+            # the only evidence of that run. So preserve the count, which releasing the task would reset.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )
@@ -179,7 +179,10 @@ class Endings:
         return self._journal.completion(self._ending("done", change))
 
     def end(self, machine: WorkflowMachine, now_ms: int) -> Completion:
-        """Return the commit for a workflow whose body has finished, failed, been cancelled or asked for a restart."""
+        """Return the commit for a workflow whose function has ended.
+
+        The function may have finished, failed, been cancelled or asked for a restart.
+        """
         assert machine.outcome is not None
         state, value = machine.outcome
         if state == "restarted" and not machine.is_cancel_requested:
@@ -235,8 +238,8 @@ class Endings:
     def _restart(self, machine: WorkflowMachine, call: Insert, now_ms: int) -> Completion:
         """Return the commit that restarts the workflow with the arguments of ``call`` and a new journal.
 
-        The task keeps its ``flow.progress`` until the next claim, because a client whose update was just answered may
-        be about to read that progress.
+        A client may be about to read ``flow.progress`` if the workflow has just answered that client's update. So the
+        task keeps its progress until the next claim.
         """
         of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(self._task.job_header, *of_old_run)

@@ -120,7 +120,10 @@ class Uploader:
         index: int,
         outcomes: Sequence[Outcome],
     ) -> None:
-        """Add ``outcomes`` to ``done``, and submit the next operations of ``left``. Call ``sink`` when none is left.
+        """Record the latest outcomes, and submit the next operations.
+
+        The argument ``left`` holds the remaining operations, and the list ``done`` collects the outcomes. When no
+        operation remains, call ``sink``.
 
         Consecutive small operations are submitted together. A large operation is uploaded alone.
         """

@@ -43,7 +43,9 @@ class StuckQueues(NamedTuple):
 
 
 class LargestUses(NamedTuple):
-    """The queues and namespaces that take the most memory; with ``with_disk``, their values on disk count too.
+    """The queues and namespaces that take the most memory.
+
+    If ``with_disk`` is true, the values on disk are counted in addition to the memory.
 
     Result: ``list[SpaceUse]``, up to ``limit`` rows, the largest first. Internal queues are left out.
     """
@@ -66,7 +68,8 @@ class Tasks(NamedTuple):
     - ``schedule`` selects the tasks that the schedule with this key has created in ``queue``, oldest first. If
       ``queue`` is "", it selects the tasks of all schedules.
 
-    The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
+    The backend may leave a value on disk if it is larger than ``max_value_bytes``. The caller needs only the length of
+    such a value.
     """
 
     queue: str
@@ -113,10 +116,13 @@ class WorkflowFunctions(NamedTuple):
 
 
 class Workflows(NamedTuple):
-    """One page of the workflows of ``functions``: those whose ``(created, id)`` is less than the cursor ``before``.
+    """One page of the workflows that belong to the given ``functions``.
 
-    An empty filter matches all workflows. ``state`` is a ``JobState``. ``status_part`` searches among the workflows
-    that may be waiting for a signal, excluding ready ones: their status must contain these bytes.
+    ``before`` is the page's cursor. A workflow is listed only if its ``(created, id)`` is less than that cursor.
+
+    An empty filter matches all workflows. ``state`` is a ``JobState``. The filter ``status_part`` matches a workflow
+    whose status contains these bytes. That filter searches only the workflows that may be waiting for a signal, and it
+    skips ready workflows.
 
     Result: ``list[tuple[TaskRow, StatusRow]]``, up to ``limit`` tasks with their statuses, the newest first. The list
     ends early once its values and statuses total ``max_bytes``. Values above ``max_value_bytes`` may stay on disk, and
@@ -150,8 +156,10 @@ class Groups(NamedTuple):
 class Docs(NamedTuple):
     """The docs of a namespace, selected by ``ids``, by one ``key``, or by the key range ``[key_start, key_end)``.
 
-    With ``ids``, the docs are in that order; otherwise they are sorted by key, secondary key and id. ``key`` is None if
-    it is not given, and "" leaves an end of the range open. Result: ``list[DocRow]``.
+    ``key`` is None if it is not given. An empty ``key_start`` or ``key_end`` leaves that end of the range open.
+
+    Result: ``list[DocRow]``. Docs selected by id come in the order of ``ids``. Otherwise the docs are sorted by key,
+    secondary key and id.
     """
 
     namespace: str
@@ -198,8 +206,10 @@ class DryRun(NamedTuple):
 class Failures(NamedTuple):
     """Counts of failed tasks by error, the most frequent error first. Result: ``list[Failure]``.
 
-    ``patterns`` match the queue in which the tasks failed or the queue in which they are now; without patterns, all
-    queues match. With ``retried``, the query counts tasks that have an error and will be retried. For these,
+    ``patterns`` selects tasks by queue name. A pattern can match either the queue in which a task failed or the task's
+    current queue. Without patterns, all queues match.
+
+    If ``retried`` is true, the query counts tasks that have an error and will be retried. For these tasks,
     ``Failure.origin`` is "".
     """
 

@@ -1,4 +1,4 @@
-"""Say which queues, namespaces and tasks an operation names, because they decide its shard.
+"""Find what decides an operation's shard: the queues, namespaces and tasks that the operation names.
 
 Here, each of them is a ``Part`` of the operation. For example, a modification that deletes the task ``t1`` and inserts
 ``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", is_insert=True)``.
@@ -87,7 +87,7 @@ def awaited_by(operation: Any) -> set[str]:
 
 
 def pattern_of(operation: Any) -> str:
-    """Return the pattern whose settings an operation changes, "" if it changes none."""
+    """If an operation changes settings, return the name pattern to which they apply. Otherwise return ""."""
     if operation[KIND] == op.CHANGE_SETTINGS:
         operation = op.ChangeSettings(*operation).settings
     return op.Configure(*operation).pattern if operation[KIND] == op.CONFIGURE else ""

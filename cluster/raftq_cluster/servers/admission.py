@@ -82,7 +82,7 @@ class AdmissionControl:
 class RequestBody:
     """Collects the body of one request within a size limit.
 
-    The body's size is added to the reservation ``memory``. The caller must release that reservation.
+    The argument ``memory`` is a reservation that grows by the body's size. The caller must release that reservation.
     """
 
     __slots__ = ("_charged_bytes", "_data", "_limit_name", "_max_bytes", "_memory")
@@ -98,7 +98,7 @@ class RequestBody:
         return bytes(self._data)
 
     def check_size(self, size_bytes: int) -> None:
-        """Raise the ``Refusal`` ``too_large`` if a body of this size is not allowed."""
+        """Check a body's size. If it exceeds the limit, raise a ``Refusal`` with the code ``too_large``."""
         if size_bytes > self._max_bytes:
             raise over_limit("too_large", "the body is too long", self._limit_name, self._max_bytes)
 

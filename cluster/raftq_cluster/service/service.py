@@ -146,7 +146,7 @@ class Service:
         history: the job history of the same backend; the service stops it. Default: one in memory.
     """
 
-    # The tenant whose quotas requests count against. Without access tokens, all clients share the tenant ``NO_TOKEN``.
+    # Requests count against this tenant's quotas. Without access tokens, all clients share the tenant ``NO_TOKEN``.
     # With tokens, clients use ``AuthorizedService`` instead of calling this class directly.
     tenant: str = NO_TOKEN
     shards: Shards | None = None  # set by the subclass ``ShardedService``
@@ -640,8 +640,8 @@ class Service:
         )
         async with AsyncExitStack() as stack:
             if replaces:
-                # While the file is copied to disk, check only the free disk space, which the log needs too. The other
-                # storage limits do not matter yet, because the existing data is about to be deleted.
+                # The copy of the file competes with the log for disk space, so check the free space while copying. Skip
+                # the other storage limits for now, because the existing data is about to be deleted.
                 verify = partial(read, check_capacity=self._check_disk)
                 copy = verified_copy(chunks, verify, self.shared.temporary_folder)
                 chunks = await stack.enter_async_context(copy)

@@ -33,8 +33,8 @@ RECORDS: Final = 500  # records in one row of a snapshot: a few milliseconds of 
 # Size limit of one snapshot row, unless a single record is larger.
 MAX_PART_BYTES: Final = 4 * 2**20
 _PARTS_PER_STATEMENT: Final = 8
-# A snapshot is due when replaying the log would take longer than both this time and three times the duration of the
-# last snapshot write.
+# A snapshot is due when replaying the log would take too long. The limit is this many seconds, or three times the
+# duration of the last snapshot write, whichever is longer.
 REPLAY_S: Final = 2.0
 # A snapshot is also due in these two cases:
 # - The log has grown by this many bytes, and by twice the size of a snapshot.
@@ -274,7 +274,7 @@ class SnapshotWriter:
 
 
 async def purge_before(primary: Primary, index: int) -> None:
-    """Delete the log entries before ``index``, and wait until the values that no task uses are deleted too.
+    """Delete the log entries before ``index``. Then wait for the deletion of the stored values that no task uses.
 
     The latest snapshot must include the entry ``index``. Raises as :func:`load` does.
     """

@@ -24,7 +24,10 @@ def wall_ns() -> int:
 
 
 def monotonic_ns() -> int:
-    """Return the nanoseconds since boot, including time spent suspended, because leases expire during that time too."""
+    """Return the nanoseconds since boot.
+
+    The result includes the time in which the machine was suspended, because leases keep expiring during that time.
+    """
     return platforms.uptime_ns()
 
 

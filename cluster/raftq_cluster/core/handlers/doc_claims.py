@@ -80,7 +80,10 @@ def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
 def _task_failures(
     state: State, id_: str, version: int, queue: str, is_hidden: bool
 ) -> list[Failed]:
-    """Check the task whose lease the doc claim is to share: it must be held, at ``version``. Return any failures."""
+    """Check that a doc claim can share the lease of a task, and return any failures.
+
+    The task must be held, and must have the given version.
+    """
     task = state.tasks.get(id_)
     if task is None or is_hidden or (queue and task.queue.name != queue):
         return [FailedPart(outcomes.TASK, 0, id_, outcomes.MISSING)]

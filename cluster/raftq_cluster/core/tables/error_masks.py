@@ -1,7 +1,9 @@
 """Mask the parts of an error that vary from task to task, so that errors with the same cause become equal.
 
-Numbers, ids and mail addresses are replaced with "…". Codes such as ``status 404`` and servers with a dot or
-scheme, such as ``db1.example.org:5432``, are not masked, because they identify the cause.
+Numbers, ids and mail addresses are replaced with "…". Two kinds of text are kept, because they identify the cause:
+
+- codes, such as ``status 404``
+- server addresses that contain a dot or a scheme, such as ``db1.example.org:5432``
 """
 
 import re

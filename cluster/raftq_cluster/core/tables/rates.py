@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _SECOND_MS: Final = 1_000
-# Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
-# advance the time. If ``burst`` is set, the times are not rounded, because a small bucket would overflow and lose
-# tokens during the extra wait.
+# A high rate could cause many log entries that only advance the time. To avoid that, wake-up times are rounded up to
+# multiples of this many ms. The times are not rounded if ``burst`` is set, because a small bucket would overflow and
+# lose tokens during the extra wait.
 WAKE_MS: Final = 10
 
 

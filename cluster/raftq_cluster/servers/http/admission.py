@@ -33,12 +33,13 @@ from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"
 SCHEME: Final = "Bearer"
-# Matches the ``Host`` values that browsers treat as this machine. An empty value is allowed too: the check only guards
-# against browsers, and they always send the header.
+# Matches the ``Host`` values that browsers treat as this machine. The pattern also matches an empty value. That is
+# safe, because the check guards only against browsers, and a browser always sends the header.
 _LOOPBACK_HOST: Final = re.compile(
     r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
 )
-# "same-site" is refused too, because browsers treat another port of this machine as the same site.
+# The values of the ``Sec-Fetch-Site`` header that are refused. "same-site" is among them, because browsers treat
+# another port of this machine as the same site.
 _OTHER_SITES: Final = ("cross-site", "same-site")
 
 
@@ -72,7 +73,7 @@ class Client:
         return connection_of(self._request).response_memory
 
     def check_length(self) -> None:
-        """Raise the ``Refusal`` ``too_large`` if the request's ``Content-Length`` exceeds the limit."""
+        """Check the request's ``Content-Length``. If it exceeds the limit, raise a ``Refusal`` (``too_large``)."""
         self._new_body(may_be_large=True).check_size(self._request.content_length or 0)
 
     async def body(self, *, may_be_large: bool = False) -> bytes:

@@ -66,8 +66,8 @@ def read_query(
 ) -> T:
     """Decode a query string into a document.
 
-    ``fields`` is the result of :func:`document_fields` for ``type_``, and ``fixed`` has the fields that come from the
-    path. Only the parameter of a list field can be repeated.
+    The argument ``fields`` is the result of :func:`document_fields` for ``type_``. The argument ``fixed`` holds the
+    fields that come from the URL's path. A query parameter can be repeated only if its field is a list.
 
     Raises:
         Refusal: ``bad_request`` (not UTF-8), ``invalid`` (unknown parameter, or a bad value).

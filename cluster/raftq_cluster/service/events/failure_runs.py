@@ -1,9 +1,13 @@
 """Track when the current failures of a queue began, and what became of its attempts since then.
 
-A *run* of failures begins with a failed attempt. It is over after five minutes without one, after ``MIN_RECOVERED``
-successes in a row, or when less than ``MIN_FAILURE_RATIO`` of its attempts have failed. With these rules, a stray
-failure before an incident does not count as its start, and a stray success during the incident does not count as its
-end.
+A *run* of failures begins with a failed attempt. The run is over in any of these cases:
+
+- No attempt has failed for five minutes.
+- ``MIN_RECOVERED`` attempts in a row have succeeded.
+- The share of failed attempts in the run is below ``MIN_FAILURE_RATIO``.
+
+With these rules, a stray failure before an incident does not count as the incident's start. Nor does a stray success
+count as the incident's end.
 """
 
 from dataclasses import dataclass

@@ -28,8 +28,8 @@ Watch: TypeAlias = Literal["any_change", "state", "logs"]
 class Watches:
     """Callers that wait until a task changes: ``GET /v1/tasks/ID?newer_than=VERSION&wait_ms=…``.
 
-    An event of the backend wakes them. They also poll the task, because this node may have missed an
-    event. The more callers wait, the longer the polling interval.
+    An event from the backend wakes the callers. This node may miss an event, so each caller also polls its task. The
+    polling interval grows with the number of waiting callers.
     """
 
     def __init__(self) -> None:
@@ -43,13 +43,16 @@ class Watches:
     def next_change(
         self, ids: Collection[str], watch: Watch = "any_change"
     ) -> asyncio.Future[bool]:
-        """Return a future that completes when one of the tasks ``ids`` should be read again.
+        """Return a future that completes when one of the given tasks should be read again.
 
         ``ids`` must have no duplicates. Cancel the future after use. Its result is True if an event completed it.
 
-        Claims, retries, moves and deletions complete the future for every ``watch``. With "any_change", other changes
-        such as a new value do too. With "logs", a new record in the task's logs does too. To wait for a write of a doc,
-        use "logs" with the id ``"NAMESPACE ID"``.
+        A claim, retry, move or deletion always completes the future. The argument ``watch`` selects further triggers:
+
+        - "any_change": any other change of the task, such as a new value.
+        - "logs": a new record in the task's logs.
+
+        To wait for a write of a doc, use "logs" with the id ``"NAMESPACE ID"``.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()

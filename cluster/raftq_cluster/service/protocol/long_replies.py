@@ -24,8 +24,8 @@ BATCH_ROWS: Final = 1_000
 # Data up to this size is decoded on the event loop, because that takes a few milliseconds at most.
 QUICK_BYTES: Final = 16 * 1024
 CHUNK_BYTES: Final = 256 * 1024
-# ``encoded`` estimates a reply's size from its first items. One large first item can make that estimate a thousand
-# times too high, so it is capped at this size.
+# The upper limit for the estimated size of a reply. The function ``encoded`` bases its estimate on the reply's first
+# items, so one large first item can make the estimate a thousand times too high.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
 
 
@@ -34,7 +34,7 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
     converted: list[Converted] = []
     for begin in range(0, len(rows), BATCH_ROWS):
         if len(rows) > BATCH_ROWS:
-            # Yield before the first batch too, because the query for so many rows has already blocked the loop.
+            # Yield to the event loop even before the first batch: querying so many rows has already blocked the loop.
             await asyncio.sleep(0)
         converted += map(convert, rows[begin : begin + BATCH_ROWS])
     return converted
@@ -109,7 +109,10 @@ async def encoded(reply: Reply, unread: Reservation) -> list[bytes]:
 
 
 def drain_chunks(chunks: list[bytes], unread: Reservation) -> Iterator[bytes]:
-    """Yield the chunks in order, removing each from the list and from ``unread``, so that its memory can be freed."""
+    """Yield the chunks in order, and let the memory of each be freed.
+
+    Each chunk is removed from the list. Its size is subtracted from the memory reservation, ``unread``.
+    """
     chunks.reverse()
     while chunks:
         chunk = chunks.pop()

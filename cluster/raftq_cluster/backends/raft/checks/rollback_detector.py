@@ -1,8 +1,9 @@
-"""Collect the log positions that other members report, store them, and check each peer against them at the handshake.
+"""Detect a member whose data directory was rolled back, for example restored from a backup.
 
-This detects a member whose data directory was rolled back, for example restored from a backup. Positions are saved
-only every ``SAVE_EVERY_S`` seconds, because a sync for each report would be too expensive.
-``peer_positions`` has the rules, ``storage.peer_positions`` the file.
+This node collects and stores the log positions that other members report. At the handshake, it checks each peer against
+those positions. Positions are saved only every ``SAVE_EVERY_S`` seconds, because a sync for each report would be too
+expensive.
+The module ``peer_positions`` defines the rules, and ``storage.peer_positions`` handles the file.
 """
 
 import asyncio

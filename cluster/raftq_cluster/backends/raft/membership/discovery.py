@@ -62,8 +62,8 @@ class PeerDiscovery:
         # Whether no leader was known at the last tick.
         self._is_leaderless = False
         self._task: asyncio.Task[None] | None = None  # the running search
-        # The addresses from ``--join``, which each search asks in addition to the members.
-        # Empty if ``--initial-cluster`` was given too.
+        # The addresses from ``--join``. Each search asks the nodes at these addresses, as well as the members. Empty if
+        # both ``--join`` and ``--initial-cluster`` were given.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
         # Hints are member addresses from sources other than the log, by node id.
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}
@@ -72,10 +72,10 @@ class PeerDiscovery:
         self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
         """The newest committed list that a member has reported; at first, the list with which this node started."""
         self.uncommitted_members = NO_CONFIGURATION
-        """All members of the lists that were reported as not committed, with the log index of the newest such list.
+        """The nodes in the member lists that were reported as not committed, and the newest such list's log index.
 
-        They come from the last search that found such a list. This node must accept them as peers, because one of them
-        may be the only node that can win an election.
+        This node must accept these nodes as peers, because one of them may be the only node that can win an election.
+        The value comes from the last search that found an uncommitted list.
         """
 
     def addresses(self, members: Members) -> dict[str, str]:

@@ -8,8 +8,8 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-# Running out of file descriptors is treated like a full disk, because it is temporary too: other programs may hold
-# them.
+# Running out of file descriptors is treated like a full disk, because both problems are temporary. Other programs may
+# be holding the descriptors.
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
 
 

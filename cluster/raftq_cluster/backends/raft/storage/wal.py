@@ -61,7 +61,7 @@ class PagingLimits(NamedTuple):
     min_entry_bytes: int = 256
     # When the entries in memory exceed this size, applied entries are evicted, oldest first.
     applied_bytes: int = 2 << 20
-    # When the entries in memory exceed this size, unapplied entries are evicted too, once on disk.
+    # When the entries in memory exceed this size, even unapplied entries are evicted, provided that they are on disk.
     unapplied_bytes: int = 16 << 20
 
 
