@@ -1,8 +1,9 @@
 """Enqueue jobs in bulk.
 
 ``Batch`` collects the jobs of a ``with`` block, and ``_Unsent`` sends them at its end. Each request is atomic, but the
-batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
-the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and resumes with the remaining jobs.
+batch is not. When a request fails, some jobs may be enqueued already, and repeating the block would run them twice. In
+that case the caller gets ``PartialEnqueueError``. This error holds the ``_Unsent`` object, and can send the remaining
+jobs.
 
 The cluster decides in each request what happens to a job whose ``key=`` is in use. If another job of the request
 depends on that duplicate, the cluster refuses the request (:func:`raftq.jobs.enqueue.inserts_of`). The request is then
@@ -81,8 +82,8 @@ class OpenBatch:
 class Batch:
     """A block that collects jobs and enqueues them together. Created by ``App.batch``.
 
-    It also collects the jobs of other apps whose clients have the same nodes and credentials, because such a job may
-    depend on another job in the batch.
+    The block also collects another app's jobs if that app's client has the same nodes and credentials. The reason is
+    that such a job may depend on another job in the batch.
     """
 
     def __init__(self, app: JobApp) -> None:
@@ -172,7 +173,7 @@ class _Unsent:
         self.total = len(prepared)
         self._client = client
         self._requests = [prepared[at : at + MAX_JOBS] for at in range(0, len(prepared), MAX_JOBS)]
-        # The idempotency key of a request whose outcome is unknown, so that its retry can reuse the key. Otherwise "".
+        # If a request's outcome is unknown, its retry must reuse the idempotency key. This is that key, or else "".
         self._idempotency_key = ""
         # Whether an earlier ``send`` has raised PartialEnqueueError.
         self._was_partly_enqueued = False

@@ -156,8 +156,8 @@ class CurrentJob(MigrationHints):
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
-            Reject: the follow-ups and other changes at the end of this job exceed 999 items, or with the default
-                limits of the nodes 20 MiB.
+            Reject: the follow-ups and other changes at the end of this job exceed 999 items or the nodes' size limit
+                (20 MiB by default).
         """
         if "connection" in options_of(function):
             raise MisuseError(

@@ -100,7 +100,7 @@ def app_state(app: JobApp) -> AppState:
 
 
 def log_level_of(function: "JobDefinition") -> int | None:
-    """Return the lowest level of the log lines that a function's attempts store, or None if they store none."""
+    """Return the minimum level at which a function's log lines are stored, or None if no lines are stored."""
     return None if spec_of(function).config.history_ms == 0 else app_state(function.app).log_level
 
 
@@ -172,7 +172,7 @@ def kept_for_ms(function: JobDefinition) -> int | None:
 
 
 class RunningJob(Protocol):
-    """What ``enqueue`` and ``result`` need to know about the running job from which they are called."""
+    """The data of a running job. The methods ``enqueue`` and ``result`` need it when that job calls them."""
 
     id: str
     name: str

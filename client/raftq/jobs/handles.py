@@ -1,8 +1,9 @@
 """The class ``Job``: read the state and the result of a job, cancel it, or run it again.
 
 Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``blocking_method`` and
-``awaitable_method`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a
-test with ``app.inline()``, they then run the jobs that have become ready.
+``awaitable_method`` turn the coroutine into two public methods, here ``cancel`` and ``acancel``. Both methods show the
+coroutine's docstring to users. In a test with ``app.inline()``, the methods afterwards run the jobs that have become
+ready.
 
 :mod:`raftq.jobs.job_state` describes how a job is stored.
 """
@@ -630,8 +631,9 @@ def _cancelled_text(task: Task) -> str:
 def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A job may only read the result of a job that has ended (``is_decided``) and that someone else has enqueued. A job
-    that the caller has enqueued is refused even if it has ended, so that the error does not depend on timing.
+    A running job may read the result of ``job`` only on two conditions: ``job`` has ended (``is_decided``), and someone
+    else has enqueued it. If the caller has enqueued it, the read is refused even after the end. That way, the error
+    does not depend on timing.
 
     Raises:
         Reject: the caller is a job that may not wait for ``job``.

@@ -113,8 +113,8 @@ def _select(
 ) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
     """Select a worker's functions, and return two collections.
 
-    The list has the functions that the worker runs, each with its app. The dict has, by queue, the functions whose
-    options and schedules the worker stores in the cluster.
+    The list has the functions that the worker runs, each with its app. The dict maps queues to functions. The worker
+    stores the options and schedules of those functions in the cluster.
     """
     _check_pools(apps, pools)
     functions = _functions_of(apps)

@@ -245,9 +245,9 @@ class SharedState:
         return death
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Install a task factory that attributes new asyncio tasks to the function with a timeout that creates them.
+        """Install a task factory that tells the supervisor whose timeout applies if an asyncio task blocks the loop.
 
-        If such a task blocks the event loop, the supervisor then knows whose timeout applies.
+        When a function with a timeout creates an asyncio task, the factory attributes the task to that function.
         """
 
         def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> Any:
@@ -268,9 +268,9 @@ class SharedState:
             return function(*args, **kwargs)
 
     def call_on_loop(self, limit: Limit, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a workflow's body in the event loop, and show its deadline to the supervisor.
+        """Call a workflow function in the event loop, and show its deadline to the supervisor.
 
-        During the call, the body counts as a running step.
+        During the call, the function counts as a running step.
         """
         self.add_steps(1)
         try:

@@ -90,7 +90,8 @@ NO_OPTIONS: Final = StepOptions()
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that is silent during replay.
 
-    It is also silent while the worker closes a waiting body, which runs the body's ``finally`` blocks.
+    It is also silent while the worker closes a waiting workflow function. Closing runs that function's ``finally``
+    blocks.
     """
 
     def __init__(self, name: str, machine: WorkflowMachine) -> None:
@@ -134,10 +135,10 @@ class BaseFlow:
         ``undo`` and ``name`` also apply to ``child``, ``map`` and ``enqueue``. Any other use raises ``TypeError``.
 
         Args:
-            attempts: how many times a step can fail before the body gets its exception; 0 means no limit.
+            attempts: how many times a step can fail before the workflow gets its exception; 0 means no limit.
             backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour; a longer
                 one stays as it is. A list gives the delay of each retry, and its last one repeats.
-            timeout: how long one attempt may take. After the last one, the body gets ``TimeoutError``.
+            timeout: how long one attempt may take. After the last attempt, the workflow gets ``TimeoutError``.
             retry_on: the exceptions on which a step is retried.
             retry_if: is called with such an exception, and returns False if the step must not be retried.
             undo: the compensation. ``undo(result)`` runs as a step if the step or child has succeeded, and the workflow
@@ -196,11 +197,12 @@ class BaseFlow:
 
     @property
     def progress(self) -> Any:
-        """The last value that the body has assigned, as JSON types, or None. After a restart, assign it again.
+        """The progress that the workflow last assigned, as JSON types, or None. After a restart, assign it again.
 
         It appears within two seconds in ``handle.status().progress``, ``raftq get`` and the dashboard. If you assign it
-        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns; likewise before a reply.
-        The journal does not record it, so you can add and change assignments while workflows are in progress.
+        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns. If you assign it before a
+        reply, it is there when the sender gets that reply. The journal does not record the progress, so you can add and
+        change assignments while workflows are in progress.
 
         Raises:
             TypeError: the progress is not JSON-serializable, or you change it in place instead of assigning it.
@@ -225,7 +227,7 @@ class BaseFlow:
 
         The chunk is stored exactly once, with the next journal entry, and so before any later step begins. An ``emit``
         is not a step. So its stream event has no ``step``, and you can add and change these calls while workflows are
-        in progress. A fork has its own stream, which repeats the body's chunks from the first one.
+        in progress. A fork has its own stream, which repeats the workflow function's chunks from the first one.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -283,7 +285,7 @@ class BaseFlow:
         return machine.entry_count >= LONG_ENTRIES or machine.payload_bytes >= LONG_BYTES
 
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
-        """End the body, and begin it again with these arguments and an empty journal.
+        """End the workflow function (the body), and begin it again with these arguments and an empty journal.
 
         The workflow keeps its id and its unread signals. It also remembers the ids of the last 1,000 signals that it
         has read, and the newest 256 KiB of its replies to them. Registered undos are dropped. An update that the body
@@ -327,7 +329,7 @@ class AsyncFlow(BaseFlow):
         self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[R]: ...
     def step(self, function: Any, /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
-        """Call a function on this worker until it succeeds, and store its result, which a replay then returns.
+        """Call a function on this worker until it succeeds, and store its result. A replay returns the stored result.
 
         The result is JSON of up to 16 MiB, decoded by the function's return type hint. A ``def`` runs in a thread.
         After the last attempt, the future raises the function's exception, with its class and its JSON fields.
@@ -551,7 +553,7 @@ class AsyncFlow(BaseFlow):
         This call first waits for running steps and children that have an ``undo``. Each step or child is undone at most
         once, even if the workflow fails later. An undo that has begun cannot be cancelled.
 
-        If an undo fails permanently, its exception is raised here. If the body then runs other steps, the next
+        If an undo fails permanently, its exception is raised here. If the workflow then runs other steps, the next
         compensation retries the failed undo, with the same idempotency key.
         """
         self._check_caller()
@@ -605,8 +607,9 @@ class AsyncFlow(BaseFlow):
         :class:`~raftq.UpdateRequest`.
 
         A signal whose value does not match ``type_`` is dropped with a warning, so that no sender can fail the
-        workflow. If it was sent with a typed ``Signal`` and is no update, it first waits up to a day for a worker with
-        compatible code, unless this call times out, is cancelled or gets another signal.
+        workflow. The drop is delayed if the signal was sent with a typed ``Signal`` and is not an update. Such a signal
+        waits up to a day for a worker with compatible code. That wait ends early if this call times out, is cancelled
+        or gets another signal.
 
         Raises:
             TimeoutError: no such signal was sent in time. A later one stays unread.
@@ -703,7 +706,7 @@ class AsyncFlow(BaseFlow):
 
 
 class RunningBody(NamedTuple):
-    """The parts of a running workflow that an adapter for another library needs when the body calls it."""
+    """The parts of a running workflow that adapters for other libraries need."""
 
     flow: AsyncFlow
     machine: WorkflowMachine
@@ -711,7 +714,7 @@ class RunningBody(NamedTuple):
 
 
 running_body: Final = ContextVar[RunningBody | None]("raftq_body", default=None)
-"""The running ``async def`` workflow, so that adapters for other libraries can find it. None outside of a body."""
+"""The running ``async def`` workflow, so that adapters for other libraries can find it. None outside its function."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 
@@ -720,7 +723,7 @@ def _is_mutable_json(value: object) -> bool:
 
 
 def _copy_of(value: Any) -> Any:
-    """Copy a step's argument, so that the step cannot change the body's value.
+    """Copy a step's argument, so that the step cannot change the workflow function's own value.
 
     A replay skips the step, and so would not repeat such a change. A value that cannot be copied is returned as it is.
     """

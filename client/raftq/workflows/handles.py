@@ -73,8 +73,8 @@ class WorkflowHandle(Job[R_co]):
     ) -> bool:
         """Send a signal. Return False if the workflow has ended or failed, or does not exist.
 
-        Signals are buffered until the body receives them, in the order in which they were sent. So without ``wait``,
-        True means only that the signal is stored.
+        Signals are buffered until the workflow function (the body) receives them. So without ``wait``, True means only
+        that the signal is stored. Signals are received in the order in which they were sent.
 
         Args:
             name: the name or the :class:`~raftq.Signal` that the body passes to ``flow.receive``.
@@ -113,7 +113,8 @@ class WorkflowHandle(Job[R_co]):
     ) -> T:
         """Send a signal that has a ``reply``, and return the workflow's reply once it is durable.
 
-        Updates and other signals share one order. Invalid arguments and a full inbox raise as in :meth:`send`.
+        Such a signal is called an update. Updates and other signals share one order. Invalid arguments and a full inbox
+        raise as in :meth:`send`.
 
         Args:
             id: a retry with the same id and value is not applied again, and gets the same reply or rejection. A restart
@@ -121,7 +122,7 @@ class WorkflowHandle(Job[R_co]):
             timeout: how long to wait; at most 4 minutes.
 
         Raises:
-            UpdateRejected: the body has called ``reject``.
+            UpdateRejected: the workflow function (the body) has called ``reject``.
             SignalDropped: the body will never receive this value: the workflow has ended, had already failed or does
                 not exist.
             SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can
@@ -160,8 +161,8 @@ class WorkflowHandle(Job[R_co]):
     ) -> DeliveryReply:
         """Send a signal or an update, and return the node's reply.
 
-        With ``wait``, raise unless the body has received the signal. Without ``wait``, a missing workflow raises
-        ``NotFound``.
+        With ``wait``, raise unless the workflow function has received the signal. Without ``wait``, a missing workflow
+        raises ``NotFound``.
         """
         name = signal.name
         if not all(isinstance(text, str) for text in (name, id_, by)):
@@ -225,16 +226,16 @@ class WorkflowHandle(Job[R_co]):
     async def _cancel(self, client: AsyncClient) -> bool:
         """Request the cancellation of the workflow. Return False if it had already ended.
 
-        Its children are cancelled, and its running steps finish. Then the body gets ``CancelledError``, and the undos
-        run. Only then is its state ``cancelled``.
+        Its children are cancelled, and its running steps finish. Then the workflow function gets ``CancelledError``,
+        and the undos run. Only then is the workflow's state ``cancelled``.
         """
         return await super()._cancel(client)
 
     async def _requeue(self, client: AsyncClient) -> None:
         """Resume a dead-lettered workflow. No step that has succeeded runs again.
 
-        The failed step is retried. If the body itself has raised, it continues with the current code. A workflow that
-        is still running is not changed.
+        The failed step is retried. If the workflow function itself has raised, it continues with the current code. A
+        workflow that is still running is not changed.
 
         Raises:
             InvalidRequest: the workflow has ended, was forked, has timed out, or has run its cleanup, such as an undo;
@@ -261,23 +262,23 @@ class WorkflowHandle(Job[R_co]):
         return found[0]
 
     async def _fork(self, client: AsyncClient, step: int | None = None) -> "WorkflowHandle[R_co]":
-        """Start a successor that reuses the steps before ``step``, and runs that step and all later ones again.
+        """Start a fork: a new workflow that reuses the steps before ``step``, and runs the remaining steps again.
 
         ``read().steps`` has the step numbers. By default, the fork continues where this workflow has failed or was
         cancelled, or at the first step that was undone. It takes over the key, the undos of the reused steps, and the
         answers to updates from before ``step``.
 
-        From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code. It
-        needs the signals again that this workflow has read or dropped since then. It starts at once, even if this
-        workflow was delayed. The current code's timeout restarts, and other timers keep the time that they had left.
-        A dead-lettered original becomes cancelled.
+        From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code. If
+        this workflow has read or dropped signals since that step, the fork needs those signals again. The fork starts
+        at once, even if this workflow was delayed. The current code's timeout restarts, and other timers keep the time
+        that they had left. A dead-lettered original becomes cancelled.
 
         Raises:
-            ValueError: the workflow is running and matches its code, was already forked, or has lost its key to a newer
-                one; a requeue must first retry an undo; it is the child of a workflow that has failed, or was cancelled
-                or forked; ``step`` is not given, and it only lacks compatible code, or the fork could repeat a step
-                that has succeeded and was not compensated, or contradict an answer; or there is no such step, or an
-                earlier one cannot be reused.
+            ValueError: the fork is refused, for one of these reasons. The workflow is running and matches its code. It
+                was already forked, or has lost its key to a newer workflow. A requeue must first retry an undo. The
+                workflow's parent has failed, or was cancelled or forked. There is no such step, or an earlier step
+                cannot be reused. Without ``step``, three more reasons apply. The workflow only lacks compatible code.
+                The fork could repeat a successful step that was not compensated. The fork could contradict an answer.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

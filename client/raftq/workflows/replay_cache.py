@@ -23,8 +23,8 @@ KEEP_S: Final = 60.0
 # The size of a worker's cache. It must fit the largest journal, whose replay is the most expensive.
 MAX_BYTES: Final = MAX_JOURNAL_BYTES
 ASYNC_BODY_BYTES: Final = 32 * 1024
-# The assumed memory use of a ``def`` body. Each such body has a thread, so this value is chosen to let at most 128 of
-# them fit into ``MAX_BYTES``.
+# The assumed memory use of a ``def`` workflow. Each such workflow has a thread, so this value is chosen to let at most
+# 128 of them fit into ``MAX_BYTES``.
 SYNC_BODY_BYTES: Final = 512 * 1024
 # Measuring a workflow's memory would be too slow. So the cache assumes that the workflow keeps all its arguments and
 # results in memory, and that each takes this many times the size of its JSON.

@@ -15,7 +15,7 @@ from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
 # The limit on the total size of unread, dropped and duplicate signals in a journal. Dropped and duplicate signals count
-# because they fill the journal unnoticed: the body never sees them, and so cannot react with a restart.
+# because they fill the journal unnoticed: the workflow function never sees them, and so cannot react with a restart.
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # The next two limits are for unread signals. A restart copies all unread signals to the new journal in one request, so
 # both limits must stay well below the maximum request size.
@@ -32,12 +32,12 @@ def _size_of(signal: wire.Signal) -> int:
 
 
 class SignalBacklog:
-    """Counts the signals in one journal that the body has not consumed."""
+    """Counts the signals in one journal that the workflow function has not consumed."""
 
     def __init__(self) -> None:
         self._bytes_by_name = Counter[str]()  # the size of the unread signals of each name
         self._unread_bytes = self._discarded_bytes = 0
-        # The signal names that the body has tried to receive, as an ordered set. The most recent name comes last.
+        # The signal names that the workflow has tried to receive, as an ordered set. The most recent name comes last.
         self._asked: dict[str, None] = {}
 
     def add(self, signal: wire.Signal, count: int = 1) -> None:
@@ -55,14 +55,14 @@ class SignalBacklog:
             self._asked[name] = self._asked.pop(name, None)
 
     def asked(self) -> list[str]:
-        """Return the signal names that the body has most recently tried to receive, the latest last.
+        """Return the signal names of the workflow's most recent ``receive`` calls. The newest name comes last.
 
         Names from before a restart are included.
         """
         return [name for name in self._asked if len(name) <= MAX_NAME_CHARS][-wire.MAX_LISTED :]
 
     def flooded(self) -> list[str]:
-        """Return the signal names that are refused, because too many bytes of signals with that name are unread."""
+        """Return the signal names to refuse. A name is refused if its unread signals take too many bytes."""
         if self._unread_bytes < wire.MAX_UNREAD_BYTES:
             return []
         return [
@@ -74,8 +74,8 @@ class SignalBacklog:
     def accepted(self, awaited: Iterable[str]) -> tuple[str, ...] | None:
         """Return which signal names the node should accept, as for ``Append.only_signals``. None means all.
 
-        With a large backlog, only names that the body wants are accepted. These are the ``awaited`` names, and also the
-        names of earlier ``receive`` calls, because the body may be polling for them.
+        With a large backlog, only names that the workflow wants are accepted. These are the names in ``awaited``, and
+        the names of earlier ``receive`` calls. The earlier names count because the workflow may be polling for them.
         """
         if self._unread_bytes + self._discarded_bytes >= MAX_UNCONSUMED_BYTES:
             return ()

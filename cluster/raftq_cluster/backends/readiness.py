@@ -1,15 +1,15 @@
 """Decide whether this node can serve: it can while its linearizable reads complete in time.
 
-The node probes itself with such a read, one at a time. The probe takes the path of a client's request, so it needs no
-list of causes: it is late if the node is cut off in either direction, follows a leader without a majority, is far
-behind, cannot write to its disk, or has lost its database. etcd's ``/readyz`` has the same check.
+The node probes itself with such a read, one at a time. The probe takes the same path as a client's request, so possible
+faults need no separate checks. The probe is late if the node is cut off in either direction, follows a leader without a
+majority, is far behind, cannot write to its disk, or has lost its database. etcd's ``/readyz`` has the same check.
 
 While a node cannot serve, it has an *outage*. It then fails new and waiting requests, so that their clients try another
 node. The outage ends when a probe completes in time. A late probe does not end it, because the node may still be far
 behind.
 
-Time is counted in ticks of a timer, not read from a clock. So a process that was paused or is short of CPU does not
-declare an outage before it has read the replies that wait in its sockets.
+Time is counted in ticks of a timer, not read from a clock. This matters for a process that was paused or is short of
+CPU. Such a process reads the replies in its sockets before it can declare an outage.
 """
 
 import asyncio

@@ -145,7 +145,7 @@ class ConnectionLimits(Generic[T]):
         return refused
 
     def assign_tenant(self, connection: LimitedConnection, tenant: str | None) -> Refused | None:
-        """Assign a connection to the tenant of the token that its client has sent; None means an invalid token.
+        """Assign a connection to a tenant, after the client has sent a token. The tenant is None for an invalid token.
 
         Return a refusal if the token already has too many connections. The connection is then unauthenticated.
         """

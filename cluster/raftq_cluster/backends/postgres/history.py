@@ -27,9 +27,9 @@ _IDLE_S: Final = 5
 class PostgresHistory:
     """The tables of the history in a node's database. Connections are opened on demand.
 
-    ``position`` returns the node's last applied entry, or None in a command that runs no node. A write fails if the
-    database has lost that entry. Otherwise the rows of lost entries would displace those of the new entries that reuse
-    their log indexes.
+    The callback ``position`` returns the node's last applied log entry, or None in a command that runs no node. A write
+    fails if the database has lost that entry. This check is needed because new entries reuse the log indexes of lost
+    entries. Without it, the history rows of lost entries would displace the rows of new entries.
     """
 
     def __init__(self, primary: Primary, position: Callable[[], Position | None]) -> None:

@@ -4,8 +4,9 @@ One connection uses LISTEN. Notifications can be lost, so the node also polls th
 there are no notifications, and the node polls every 50 ms. Once a second the node also updates its row in the table
 ``member``, reads the rows of the other nodes, and publishes its limits for the SQL function ``insert``.
 
-The node sends its own notifications over the same connection, in a separate transaction after the append has committed.
-PostgreSQL commits transactions with a notification one at a time, which would slow down the appends.
+The node sends its own notifications over the LISTEN connection. A notification inside an append would slow down the
+appends, because PostgreSQL commits transactions with a notification one at a time. So the node notifies in a separate
+transaction, after the append has committed.
 """
 
 import asyncio

@@ -2,8 +2,9 @@
 
 Every replica stores every task, so it is not enough to check the disk of the node that receives an insert. Each member
 keeps a reserve of disk space for draining the backlog, and reports its *room*: its free space beyond that reserve. A
-write needs the leader and a majority of the voters, for which the reachable voters with the most room are counted. The
-cluster's room is the smallest room among those members. When it is negative, new tasks are refused.
+write needs the leader and a majority of the voters. This module picks the reachable voters with the most room as that
+majority. The cluster's room is the smallest room among the leader and those voters. When it is negative, new tasks are
+refused.
 
 Reports arrive once a second, and a second of writes can exceed the reserve. So the reported room is reduced by the log
 entries that the member had not applied yet, and by the proposals in flight.
@@ -129,8 +130,8 @@ class DiskSpace:
         """Return whether this node, as a follower, takes entries of this size.
 
         It always takes them if its space for new tasks stays at or above ``_floor``. Below that, it takes them only if
-        the cluster needs it to commit. It is not needed if the voters that have more space and still accept entries
-        form a majority.
+        the cluster needs it to commit. To decide that, count the voters that have more space than this node and still
+        accept entries. If they form a majority, this node is not needed.
 
         If all voters refuse, the log stops growing, and they all come to see the same reports. The voters with the most
         space then find that they are needed, and take entries again.

@@ -105,9 +105,9 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         return op.Change(change.id, _NO_VERSION)
     asked = op.ChangeOptions(*change.options)
     if task.is_cancelled():
-        # The job is cancelled, so release it instead of completing it. The worker may be unaware of the cancellation,
-        # so its request may have other writes, such as inserts, that assume success. If so, force a version conflict,
-        # which rejects those writes too.
+        # The job is cancelled, so release it instead of completing it. A worker that is unaware of the cancellation may
+        # send other writes that assume success, such as inserts. If the request has other writes, force a version
+        # conflict to reject them.
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
         return op.Change(
@@ -129,10 +129,10 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 
 
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
-    """Return a completion as a move to the task's done queue, or to its dead-letter queue after an error.
+    """Return a job completion as a move, so that ``service/access/opa`` can ask for its permissions in advance.
 
-    A completion can also end up as a delete or a release. The permissions for this move, together with ``change``,
-    cover those cases too. So ``service/access/opa`` can ask for permissions before the completion's form is known.
+    The move goes to the task's done queue, or to its dead-letter queue after an error. The real completion may turn out
+    to be a delete or a release instead. The move's permissions, plus the permission ``change``, cover those cases too.
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:

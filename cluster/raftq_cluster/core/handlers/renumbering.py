@@ -7,7 +7,7 @@ it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
 renumbered to the next free number, say 9. Now the numbers of its own dependents are too low, so they are renumbered
-too, and so are theirs. The same happens to the dependents that a replaced task passes on (``task_keys``).
+too, and so are theirs. Dependents are also renumbered when a replaced task passes them on (``task_keys``).
 
 One log entry must not take long. So a transaction is refused if the cost of renumbering is above ``MAX_COST``. A task
 costs 1, plus 1 for each of its links.
@@ -69,14 +69,17 @@ def is_too_costly(
 ) -> bool:
     """Return whether a transaction's new dependencies would require new insertion numbers for too many tasks.
 
-    An item of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
-    Each changed task counts together with the dependents that it has now. But the transaction itself can add
-    dependents: if one item makes B wait for C, and a later item makes C wait for D, then B is renumbered with C. So if
-    an earlier item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and
-    safe.
+    Each item of ``links`` is a pair: a task's position, and the ids that the task waits for. Positions count the
+    transaction's inserts first, and then its changes.
 
-    The real work can exceed the cost: above, B's dependents are renumbered twice but counted once. But each item of
-    such a chain adds the cost of all earlier ones, so n items cost about n * n, and ``MAX_COST`` allows about 30.
+    The estimated cost covers each changed task and its current
+    dependents. But the transaction itself can add dependents. Suppose that one item makes B wait for C, and a later
+    item makes C wait for D. Then B is renumbered with C. A simple, safe rule covers this: if an earlier item waits for
+    a renumbered task, add the cost of all earlier items.
+
+    The real work can exceed the estimate: in the example, B's dependents are renumbered twice but counted once. But
+    such a chain stays short, because each item adds the cost of all earlier items. So n items cost about n * n, and
+    ``MAX_COST`` allows about 30 items.
     """
     cost = 0
     cost_of_earlier_items = 0

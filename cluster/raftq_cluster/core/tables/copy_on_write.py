@@ -1,7 +1,8 @@
 """Copy on write for snapshots: keep the old version of a task, queue, set of docs or block of keys when it changes.
 
-Snapshots are numbered by epoch. Each item has an epoch too, and only snapshots with a higher number need a copy when
-the item changes. The others have already read the item, have a copy of it, or began before it existed.
+Snapshots are numbered by epoch. Each item also has an epoch. When an item changes, only snapshots with a higher epoch
+than the item's need a copy. The other snapshots have already read the item, have a copy of it, or began before it
+existed.
 
 For example, snapshots 4 and 5 are in progress, and a task has epoch 3. Before the task changes, both snapshots get a
 copy, and its epoch becomes 5. Further changes of the task cost nothing.
@@ -47,8 +48,8 @@ class CopyOnWrite:
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
-        # The item's epoch is raised below, which tells all older snapshots too that they have a copy of the item. So
-        # first save a copy for each older snapshot that still needs it.
+        # First save a copy for each older snapshot that still needs the item. Once the item's epoch is raised below,
+        # all older snapshots assume that they have a copy.
         if self.older is not None:
             save_before_change(self.older, item)
         item.epoch = self.epoch

@@ -1,4 +1,6 @@
-"""Read function records, the docs in which workers declare their job and workflow functions, and apply their options.
+"""Read function records and apply their options.
+
+A function record is a doc in which a worker declares a job or workflow function.
 
 The record of the queue ``APP/NAME`` is the only doc with the key ``NAME`` in the namespace ``APP/raftq-functions``.
 ``raftq.jobs.scheduling.deploy_sync`` writes it. Any client with access to the namespace can write it too, so parsing
@@ -36,8 +38,8 @@ _DAY_MS: Final = 86_400_000
 _DEFAULT_HISTORY_MS: Final = 7 * _DAY_MS
 _MAX_HISTORY_MS: Final = 400 * _DAY_MS
 _MAX_DURATION_MS: Final = 10 * 365 * _DAY_MS
-# A function record above these limits is not parsed. Python versions differ in which large or deeply nested JSON they
-# refuse, and all nodes must get the same result.
+# All nodes must parse a function record alike, but Python versions have different limits for large or deeply nested
+# JSON. So a record above the following limits is not parsed.
 _MAX_BYTES: Final = 2_048
 _MAX_CONTAINERS: Final = 16
 _NO_OPTIONS: Final = InsertOptions()
@@ -65,9 +67,9 @@ def with_defaults(
 ) -> tuple[int, OptionalTuple]:
     """Return the kind and the optional fields of a new task, with the defaults of ``function`` applied.
 
-    ``by`` says where the insert's own options come from. The function's ``keep_ms`` and ``expires_ms`` apply only if
-    ``function.source`` ranks higher than ``by``. For example, the implementation (``FROM_CODE``) ranks higher than a
-    caller's stub (``FROM_STUB``).
+    The sources of options are ranked. For example, the implementation (``FROM_CODE``) ranks higher than a caller's stub
+    (``FROM_STUB``). The argument ``by`` is the source of the insert's own options. The function's ``keep_ms`` and
+    ``expires_ms`` apply only if ``function.source`` ranks higher than that source.
     """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:

@@ -35,7 +35,7 @@ class Failure(NamedTuple):
 
 
 def need_name(task: Task) -> str:
-    """Return the name by which other tasks record, in their field ``needs``, that they need this task's result.
+    """Return the name of this task's result. Tasks that need the result store this name in their field ``needs``.
 
     A task is retained as long as its result is needed. The name includes the creation time, so that a later task that
     reuses the id is not retained by mistake.
@@ -56,14 +56,14 @@ class JobLinks:
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
         self.budget = 0  # how many more dependency links the current log entry may remove
-        # The unsuccessful ends of the tasks in ``ended``, by id, oldest first. An id without such an end has no entry.
+        # Maps a task id in ``ended`` to its ``Failure`` records, oldest first. An id without failures has no entry.
         # Snapshots store ``ended`` and ``failures``, whereas ``dependents`` is rebuilt from the tasks.
         self.failures: dict[str, list[Failure]] = {}
         # For each task whose result is needed, how many unfinished tasks need it. The keys come from ``need_name``.
         self.needed: dict[str, int] = {}
 
     def count_needs(self, task: Task, sign: int) -> None:
-        """If ``task`` is unfinished, add ``sign`` (1 or -1) to the count in ``needed`` of each result that it needs."""
+        """Update ``self.needed``: add ``sign`` (1 or -1) for each result that the task needs. Ignore an ended task."""
         for name in () if task.has_ended() else needs_of(task.shared.optional).split():
             if count := self.needed.pop(name, 0) + sign:
                 self.needed[name] = count

@@ -1,4 +1,4 @@
-"""Ask a policy agent (OPA) whether to allow requests for which the tokens file does not grant enough permissions.
+"""Ask a policy agent (OPA) whether to allow a request when the tokens file grants too few permissions for it.
 
 For each request, the node finds which permissions it needs on which queues and namespaces, and which of them the token
 lacks.
@@ -10,7 +10,7 @@ lacks.
    filtered instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these
    permissions alone but not together, none is granted.
 4. Only the state machine knows which further permissions a move, an ack or a write to a doc set needs. So the agent is
-   asked about all that it could need, separately, and those that it allows are granted too.
+   asked separately about all permissions that the operation could need. The allowed ones are granted too.
 
 An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. The state
 machine checks these permissions against the queue that each task is in at that moment. So moving a task after the
@@ -167,8 +167,9 @@ class PolicyService(AuthorizedService):
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the workers that are visible with the permissions of this token's latest :meth:`read`.
 
-        This method cannot await the agent. To see the workers of a queue that only the agent allows, read that queue
-        first, and await nothing in between, because another read would replace the permissions.
+        This method is synchronous, so it cannot ask the policy agent. If only the agent allows access to a queue, read
+        that queue first to see its workers. Await nothing between that read and this call, because another read would
+        replace the permissions.
         """
         return self._last_reader.workers()
 
@@ -458,9 +459,9 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
-            # Listing the prefix "/shop" needs ``read`` on "/shop*". A policy that allows only "/shop/" refuses that,
-            # because it also matches "/shopping". So ask for "/shop/*" too. The agent can grant that pattern alone, and
-            # the listing then shows the queues below "/shop/".
+            # Listing the prefix "/shop" needs ``read`` on "/shop*". That pattern also matches "/shopping", so a policy
+            # that allows only "/shop/" refuses it. So ask for "/shop/*" too. The agent can grant that pattern alone,
+            # and the listing then shows the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             patterns += [name for name in query.names if not name.endswith("*")]

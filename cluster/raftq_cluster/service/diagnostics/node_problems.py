@@ -20,8 +20,8 @@ from raftq_cluster.service.api import ServiceApi
 
 # If a disk sync takes longer than this, the problem is reported as critical, because writes can time out.
 MAX_SLOW_SYNC_MS: Final = 5_000
-# A node that knows no leader takes the leader's name from a peer's status report only if the report is this recent.
-# Peers send a report each second.
+# If a node knows no leader, it takes the leader's name from a peer's status report. This is the maximum age of such a
+# report. Peers send a report each second.
 RECENT_REPORT_MS: Final = 1_500
 # Broken connections to a node are reported only after it has run this long. Just after its start, its peers may still
 # list it as unreachable.

@@ -4,8 +4,8 @@ An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it fa
 ``FAILED`` (it failed, and the task is dead-lettered). A queue is *failing* by either of two rules:
 
 * It fails *always*: several attempts were ``RETRIED``, and none has been ``DONE`` since. This rule needs only a few
-  tasks. It holds until a task is done, however long that takes. If successes and failures were mixed
-  before, a few retries in a row are chance, so the rule then applies only after five minutes without a success.
+  tasks. It holds until a task is done, however long that takes. After a mix of successes and
+  failures, a few retries in a row can be chance. The rule then applies only after five minutes without a success.
 * It fails *often*: many attempts of the last five minutes were ``RETRIED`` or ``FAILED``. This rule finds a bug that
   hits only some tasks, such as every third. ``failure_runs`` says when that began.
 

@@ -141,8 +141,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         return unchanged(
             task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
         )
-    # Only a job that was never claimed can expire, so normally keep the task's claim count. In an SQS queue, reset the
-    # count, because the redrive policy dead-letters tasks with too many claims.
+    # Normally keep the task's claim count: a reset would let the job expire, as if it had never been claimed. Reset the
+    # count only in an SQS queue, where the redrive policy dead-letters tasks with too many claims.
     change = wire.Change(
         id=task.id,
         version=task.version,

@@ -150,8 +150,9 @@ class StorageQuotas:
     def _caps_for(self, operation: op.Operation) -> tuple[list[PrefixCap], list[str] | None]:
         """Return the per-prefix storage limits (caps) to put into an operation's header, and the prefixes they cover.
 
-        Normally, only the caps of the prefixes that the operation writes to are returned. All caps are returned, with
-        None for the prefixes, if there are few caps or if the operation's prefixes cannot be determined yet.
+        Normally, only the caps of the prefixes that the operation writes to are returned. All caps are returned in two
+        cases: there are few caps, or the operation's prefixes cannot be determined yet. The list of prefixes is then
+        None.
         """
         growth = self._backend.growth(operation) if len(self._caps) > MAX_CAPS_SENT else None
         if growth is None or not growth.is_complete:
@@ -171,8 +172,8 @@ class StorageQuotas:
     def fitting(self, inserts: Sequence[op.Insert], limits: Limits) -> list[bool]:
         """Return, for each insert, whether it fits into the storage quota of its queue prefix.
 
-        Earlier inserts in the list count against the quota too. This check is for tasks inserted by SQL, which must be
-        checked in advance because the state machine cannot refuse them.
+        Earlier inserts in the list count against the quota too. This check is for tasks inserted by SQL. The state
+        machine cannot refuse those tasks, so they must be checked in advance.
         """
         near = self.near_limits(self._backend.load(), limits) if self.is_enabled else []
         if not (near or self._caps):

@@ -79,7 +79,7 @@ class Progress:
         self.sent_bytes = 0  # bytes sent since the last time that nothing was in flight
         self.sent_commit = 0  # the last commit index that was sent
         self.sent_round = 0  # the last ReadIndex round that was sent
-        # The index of the latest entry for whose commit a client of this follower is waiting.
+        # Clients of this follower may be waiting for entries to commit. This is the index of the latest such entry.
         self.awaited = 0
 
     def rewind(self, next_index: int) -> None:

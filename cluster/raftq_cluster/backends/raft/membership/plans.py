@@ -47,9 +47,10 @@ def may_join(plan: Plan) -> bool:
 
 
 def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str) -> str:
-    """Return the id of a new node: ``configured_id``, else its name in ``--initial-cluster``, else ``generated_id``.
+    """Return the id of a new node.
 
-    ``peer`` is the node's address, by which that name is found.
+    The first choice is ``configured_id``. The second is the name that ``--initial-cluster`` gives to the node's address
+    (``peer``). The last is ``generated_id``.
 
     Raises:
         StartError: ``--initial-cluster`` does not list this node. That is allowed only if the node has both a

@@ -179,8 +179,8 @@ class SnapshotSender:
                 if (newest := self._switch_to_newest(peer, stream, term)) is not stream:
                     self._fill_window(peer, newest, term)
                     return
-        # If the peer has advanced by exactly the one byte that was resent as a probe, the original chunk was lost. The
-        # peer has then dropped all later chunks too, so they must be resent.
+        # Detect a lost chunk. A probe resends one byte. If the peer has advanced by exactly that byte, the original
+        # chunk was lost. The peer has then dropped all later chunks, so they must be resent.
         has_taken_probe = ack.offset == stream.probe_end
         if has_started_over or has_taken_probe:  # send everything after the offset again
             stream.sent_offset = ack.offset

@@ -277,7 +277,10 @@ class PeerNetwork:
         return "" if self._contexts is None else self._contexts.failure
 
     def _tls_options(self) -> TlsOptions | None:
-        """Return the listener's TLS options. They include the unencrypted refusal for a node that does not use TLS."""
+        """Return the listener's TLS options.
+
+        The options include an unencrypted refusal message, which is sent to a node that connects without TLS.
+        """
         contexts = self._contexts
         if contexts is None:
             return None
@@ -302,7 +305,7 @@ class PeerNetwork:
         serve: Callable[[], asyncio.Protocol],
         is_banned: Callable[[str], bool],
     ) -> None:
-        """Accept connections from other shards' nodes that know ``secret``. They cannot join this cluster."""
+        """Let nodes of other shards connect if they know the given secret. Those nodes cannot join this cluster."""
         self.shards = ShardGate(
             Trust(secret, self.trust.uses_tls),
             serve,
