@@ -1,7 +1,8 @@
 """Decide whether the current code may continue a workflow. Pure.
 
-A journal entry records the steps, timers and children that the body started. It also has metadata about what else the
-body did: its calls of ``flow.patched``, the signals that it read or began to wait for, and how it ended.
+A journal entry records the steps, timers and children that the workflow function (the *body*) started. The entry also
+has metadata about what else the body did: its calls of ``flow.patched``, the signals that it read or began to wait for,
+and how it ended.
 
 Replay computes this metadata again. If it differs from the recorded metadata, the code is incompatible. Without this
 check, a newly deployed bug that raises during replay would count as a failure of the workflow, and run its undo steps.
@@ -45,9 +46,15 @@ class CodeChanged(Exception):  # noqa: N818 - public name
 class Replay(NamedTuple):
     """The entries to replay, and two sets of their indexes.
 
-    ``superseded`` entries were overridden by a requeue or a fork, so the body may take another path there.
-    ``undecided`` entries are superseded entries after which no worker has continued yet, and on which no recorded step,
-    timer or child can depend. In them, ``flow.patched`` returns True.
+    An entry is *superseded* if a requeue or a fork has overridden it. The workflow function may take another path
+    there.
+
+    A superseded entry is also *undecided* if both of these hold:
+
+    - No worker has continued after the entry yet.
+    - No recorded step, timer or child can depend on the entry.
+
+    In an undecided entry, ``flow.patched`` returns True.
     """
 
     entries: list[JournalEntry]
@@ -73,7 +80,8 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
     taken_back = set[int]()
     is_superseded = False
     for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
-        # Remove the failure events of the commands that a requeue runs again, so that replay hides them from the body.
+        # A requeue runs some commands again. Remove their failure events, so that the workflow function does not see
+        # the old failures during replay.
         failures = [
             event
             for event in entry.events
@@ -95,8 +103,9 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
 def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
     """Return whether replay resumes its compatibility checks after this ``Redo`` event (a requeue or a fork).
 
-    It normally does. The exception is a requeue in the part of the journal that a fork has copied from the original
-    workflow. The following entries are then copies too, and lack the metadata that the checks need.
+    The checks normally resume. But a fork copies part of the original workflow's journal, and that part may contain a
+    requeue. The checks do not resume after such a requeue. The entries that follow it are also copies, and lack the
+    metadata that the checks need.
     """
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 

@@ -1,8 +1,8 @@
-"""Warn about calls in a workflow's body that return something else at each replay.
+"""Warn if a workflow function makes calls whose results differ at each replay.
 
-This reads the source of the body, and of the functions of its module that it calls directly. A function that is only
-passed to ``flow.step`` is not called by the body, so it may read the clock. Calls on objects, such as a database query,
-cannot be recognized.
+The check reads the source of the workflow function (the *body*). It also reads the functions that the body calls
+directly, if they are in the same module. Passing a function to ``flow.step`` is not a direct call, so such a function
+may read the clock. Calls on objects, such as a database query, cannot be recognized.
 """
 
 import ast
@@ -36,9 +36,9 @@ class NondeterminismWarning(UserWarning):
 
 
 def warn_about_nondeterminism(body: Any) -> None:
-    """Issue a ``NondeterminismWarning`` for each call in ``body`` of a function in ``_REPLACEMENTS``.
+    """Issue a ``NondeterminismWarning`` wherever a workflow calls a function listed in ``_REPLACEMENTS``.
 
-    Nothing happens if the source code of ``body`` is unavailable.
+    The argument is the workflow function. Nothing happens if its source code is unavailable.
     """
     functions = [inspect.unwrap(body)]
     for function in functions:

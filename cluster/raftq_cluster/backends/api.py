@@ -54,7 +54,7 @@ class TaskPage(NamedTuple):
     the listing starts again if the queue moves to another shard.
     """
 
-    # The tasks to list. ``query.ids`` must be empty, and ``query.queue`` may be "" if ``after`` is set.
+    # The tasks to list. The query must have no ids. Its queue may be "" if the ``after`` field below is set.
     query: Tasks
     # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor from another backend restarts the listing.
     cursor: str
@@ -182,8 +182,8 @@ class MemberStatus(NamedTuple):
     disk_ms: int | None = None
     # False for a learner. Unlike ``role``, this field still identifies a learner that has stopped responding.
     is_voter: bool = True
-    # ``leader``, ``unreachable`` and ``warnings`` are what the member itself reports. ``diagnostics.node_problems``
-    # combines the views of all members.
+    # The member itself reports the next three fields. The module ``diagnostics.node_problems`` combines the views of
+    # all members.
     leader: str = ""  # the id of the leader according to this member; "" if it knows none
     unreachable: Sequence[str] = ()  # the nodes from which this member gets no status reports
     warnings: Sequence[str] = ()  # human-readable problems of that node
@@ -215,7 +215,8 @@ class Capacity(NamedTuple):
     max_key_bytes: int = sys.maxsize
     database_bytes: int = 0
     max_database_bytes: int = sys.maxsize
-    # The member whose disk limits new tasks: the fullest among the leader and the majority that a commit needs.
+    # The member whose disk limits new tasks. A commit needs the leader and a majority of the voters, so this is the
+    # fullest of those members.
     disk_node: str = ""
 
 

@@ -25,8 +25,8 @@ def _loop_time() -> float:
 class LastingFailure:
     """Logs the failures of one kind of work, and warns of them once they have lasted for ``LASTING_S``.
 
-    ``what`` begins the message, as in "the log cannot be compacted". It must not name a queue, because clients can read
-    the message whatever their permissions.
+    The argument ``what`` is the start of the message, as in "the log cannot be compacted". It must not name a queue,
+    because clients can read the message whatever their permissions.
     """
 
     def __init__(self, what: str, monotonic: Callable[[], float] = _loop_time) -> None:

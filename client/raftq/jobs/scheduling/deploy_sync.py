@@ -130,11 +130,11 @@ class DeploySync:
         self._current_queues = {function.queue for function in current}
 
     async def _write_settings(self, client: AsyncClient, current: Declared) -> None:
-        """Write the queue settings of those functions in ``current`` that need it.
+        """Write the functions' queue settings where needed.
 
-        ``current`` has the functions for which this worker's code is the current version, each with its stored
-        settings. A function needs a write if this code has only just become current, or if one of its limits is no
-        longer stored.
+        The argument ``current`` maps functions to their stored settings. It includes a function only if this worker
+        runs the current version of that function's code. A function needs a write if this code has only just become
+        current, or if one of its limits is no longer stored.
         """
         due = {
             function: stored
@@ -183,7 +183,7 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The time of the last probe, in ms since the epoch."""
 
     def after_check(self, digest: str, now_ms: int) -> "CodeVersions":
-        """Return the updated versions after a periodic check by a worker whose code has the digest ``digest``."""
+        """Return the updated versions after a worker's periodic check. The digest identifies that worker's code."""
         seen = self.seen if digest in self.seen else (*self.seen, digest)[-MAX_SEEN:]
         is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
         if is_newer or (digest != self.current and self.missed_probes >= MAX_MISSED_PROBES):

@@ -48,10 +48,11 @@ class Claims:
     ) -> list[Task]:
         """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
 
-        If ``ready``, a subset of ``queues``, is given, claim only from those queues, with a minimal wait.
+        The optional argument ``ready`` is a subset of the queues. If it is given, claim only from that subset, with a
+        minimal wait.
 
-        The retry is abandoned if this call is cancelled, or if ``queues`` no longer has all queues of that claim. If
-        ``queues`` is empty, the call only checks that the cluster responds, and sleeps.
+        The retry is abandoned if this call is cancelled, or if a queue of the earlier claim is missing from ``queues``.
+        A call with no queues only checks that the cluster responds, and sleeps.
 
         Raises:
             RaftqError: the claim has failed. The caller backs off before it calls again.
@@ -74,8 +75,8 @@ class Claims:
             )
         except OutcomeUnknown as error:
             self._unresolved = claim._replace(key=error.idempotency_key)
-            # If the cluster has refused the client's retries, for example for a missing permission, raise that refusal,
-            # so that the caller sees the real problem.
+            # Show the caller the real problem. The cluster may have refused the client's retries, for example for a
+            # missing permission. In that case, raise the refusal.
             if isinstance(refusal := error.__cause__, RaftqError) and not refusal.retryable:
                 raise refusal from None
             raise

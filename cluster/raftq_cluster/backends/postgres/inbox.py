@@ -53,8 +53,8 @@ class Cursor(NamedTuple):
     # table, or has already read its first batch.
     seen: str | None = None
     after_key: bytes = b""
-    # The key at which this pass ends. Rows inserted after the pass began wait for the next pass. Otherwise they could
-    # overtake an earlier row that was committed after the cursor had passed its key.
+    # The key at which this pass ends. To keep the order, rows inserted after the pass began wait for the next pass. An
+    # earlier row may be committed after the cursor has passed its key, and the new rows must not overtake it.
     last_key: bytes = _HIGHEST_KEY
     # The ``pg_snapshot`` in which this pass read its first batch. It becomes ``seen`` of the next pass.
     began: str | None = None
@@ -156,8 +156,8 @@ def prepare(
 ) -> InboxBatch:
     """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``.
 
-    ``held`` has the queue name prefixes that are over their storage quota, whose tasks are left out. If a task would
-    exceed the quota of its prefix, this function adds that prefix to ``held``.
+    The set ``held`` contains the queue name prefixes that are over their storage quota. Tasks with these prefixes are
+    left out. If a task would exceed the quota of its prefix, this function adds that prefix to the set.
     """
     batch = InboxBatch([], [], [], next_cursor)
     results = {key: validator.validate(InboxTask(*fields), log_format) for key, *fields in rows}

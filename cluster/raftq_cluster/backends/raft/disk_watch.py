@@ -59,8 +59,8 @@ class DiskWatch:
     def _on_synced(self) -> None:
         """If this disk has suddenly slowed down, tell the peers before acknowledging the synced entries.
 
-        Otherwise a leader whose disk has slowed down at the same moment would still consider this node fast, and
-        transfer leadership to it.
+        The leader's disk may have slowed down at the same moment. Without this report, the leader would still consider
+        this node fast, and make it the new leader.
         """
         last_s = self._disk.last_sync_s
         if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:

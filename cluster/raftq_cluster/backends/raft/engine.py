@@ -54,9 +54,9 @@ _log: Final = logging.getLogger(__name__)
 RETRY_S: Final = 0.1
 # One round applies entries for at most this long. It then returns, so that other callbacks can run.
 APPLY_S: Final = 0.002
-# Request timeouts are extended by this many round trips, so that a request survives a failover. A failover takes two
-# for the election timeout, and one each for the pre-vote, the vote, the new leader's first entry, forwarding the
-# request, and committing it.
+# Request timeouts are extended by this many round trips, so that a request survives a failover. The election timeout
+# takes two round trips. Five more steps take one each: the pre-vote, the vote, the new leader's first entry, forwarding
+# the request, and committing it.
 ALLOWANCE_ROUND_TRIPS: Final = 7
 
 
@@ -172,7 +172,8 @@ class Engine:
         """Whether the state is at least as new as any state that this node served before its restart.
 
         Before the restart, the node applied only entries that were on its disk. So it is restored once it has applied
-        the last of those entries, or an entry of a later term, which proves that the rest were never committed.
+        the last of those entries. Applying an entry of a later term is also enough, because that proves that the
+        remaining old entries were never committed.
         """
         return (self._applied_term, self.core.last_applied) >= self._log_end_at_start
 
@@ -308,7 +309,7 @@ class Engine:
         return index <= self.core.commit_index or self._config_log.memory.holds(index, term)
 
     def install(self, index: int, term: int, machine: Machine, members: Members) -> bool:
-        """Replace the state with a durable snapshot of entry ``index``, if that is newer. Return True if so.
+        """Install a durable snapshot of entry ``index`` if it is newer than the state. Return True if installed.
 
         If the log holds ``(index, term)``, the entries after it are kept, because they may have been acknowledged.
         Proposals that were sent to a leader fail with ``outcome_unknown``, because the snapshot may include them.
@@ -406,8 +407,8 @@ class Engine:
 
         Step 5 runs at most once. A follower may defer it while a sync is running (``ApplyDelay``).
 
-        If group commit is active, a leader applies (step 5) before it appends (step 2), so that its clients get their
-        responses and can add their next requests to the new entry (``GroupCommit``).
+        If group commit is active, a leader applies (step 5) before it appends (step 2). Its clients then get their
+        responses first, and can add their next requests to the new entry (``GroupCommit``).
         """
         # This round will send everything that is queued before step 3, so tell ``_wake`` not to schedule another round.
         self._will_send_soon = True
@@ -504,7 +505,7 @@ class Engine:
             _log.error("the disk is full: operations wait or are refused: %s", error)
 
     def _append_queued(self) -> None:
-        """Append the queued proposals, unless they should wait for more to share their entry (group commit)."""
+        """Append the queued proposals. Group commit may delay them, so that more proposals can share one log entry."""
         queue = self._forwarding.queue
         entries = self._config_log.memory
         while queue.operations and not self._stop_reason:
@@ -540,7 +541,7 @@ class Engine:
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))
-            # Followers whose clients wait for this entry are told of its commit without delay.
+            # If a follower's clients wait for this entry, tell that follower as soon as the entry is committed.
             for node in {proposal.forwarded_by for proposal in with_claims}:
                 self.consensus.replication.await_commit(node, index)
 

@@ -128,7 +128,7 @@ class MemberStatuses:
         self._outage_ticks = 0
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
-        # The same reports as they were received. They are forwarded to members that cannot reach their senders.
+        # The same reports in their raw form. If a member cannot reach a report's sender, this node forwards the report.
         self._report_fields: dict[str, dict[str, Any]] = {}
         # The reports that peers have forwarded for other members: forwarding peer -> member id -> report.
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
@@ -327,8 +327,8 @@ class MemberStatuses:
             http=report.http,
             text=report.text,
             applied=report.applied,
-            # A live member's lag is measured against the commit index at the time of its report, because it has
-            # probably applied the later entries by now. A lost member's lag is measured against the current index.
+            # For a live member, measure the lag against the commit index at the time of its report. The member has
+            # probably applied the later entries by now. For a lost member, use the current commit index.
             lag=max(0, (commit if role == "lost" else report.commit_index) - report.applied),
             last_contact_ms=int(contact_age_s * 1_000) if contact_age_s < float("inf") else -1,
             version=report.version,

@@ -117,9 +117,10 @@ class ValueLoader:
         call_sink(sink, index, references.replace_in_result(outcomes, loaded.__getitem__))
 
     def _without_unreadable(self, outcome: Outcome, loaded: Loaded) -> Outcome:
-        """Return the outcome without the claimed tasks whose values are damaged or no longer in use.
+        """Return the outcome, leaving out each claimed task whose value is damaged or no longer in use.
 
-        If any other value is missing, return ``outcome_unknown`` instead, because a retry may be able to read it.
+        If any other value was not loaded, return the error ``outcome_unknown``, because a retry may be able to read
+        that value.
         """
         reader = self._reader
         missing = [
@@ -191,9 +192,11 @@ class ValueLoader:
 
         Empty input batches are yielded too, so that the caller can pause during a long search for the next record.
 
-        The value files that exist at the start are protected from deletion until the generator ends, so close it if you
-        stop early. Newer files are not protected. An export of one prefix reads the live state, so it can need a newer
-        file, and fails with ``unavailable`` if that file has been deleted.
+        Close the generator if you stop early. Until it ends, it prevents the deletion of the value files that existed
+        at its start.
+
+        Newer files are not protected. An export of one prefix can need such a file, because it reads the live state. If
+        the file has been deleted, the export fails with ``unavailable``.
 
         Raises:
             BackendError: ``value_damaged``; ``unavailable``.

@@ -52,9 +52,9 @@ REFUSED: Final = 3
 class Connection(web.RequestHandler):
     """One connection: aiohttp's protocol class with deadlines and limits.
 
-    ``limits`` calls ``sweep`` periodically, and ``end`` or ``abort`` when the node stops. ``Application`` calls
-    ``request_started`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks
-    HTTP/2.
+    The ``limits`` object calls ``sweep()`` periodically. When the node stops, that object calls ``end()`` or
+    ``abort()``. The ``Application`` calls ``request_started()`` and ``request_ended()``. The ``http2`` factory creates
+    the protocol that takes over if the client speaks HTTP/2.
     """
 
     # Set by ``ConnectionLimits``. The tenant is the name of the client's token; None until the client has sent one.

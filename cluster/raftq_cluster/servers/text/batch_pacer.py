@@ -1,9 +1,9 @@
 """Slow down a connection whose requests take much CPU time, so that it does not delay other clients.
 
 A connection *starts* a batch of requests by decoding them and passing them to the service. The batch is *long* if that
-takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches of large requests and the batch after a
-long one, because reading the CPU clock is costly. The pacer computes the limits, and the connection enforces
-them. A long batch has two effects:
+takes more than ``LONG_BATCH_S`` of CPU time. Reading the CPU clock is costly, so a batch is timed only if it has large
+requests or follows a long batch. The pacer computes the limits, and the connection enforces them. A long batch has two
+effects:
 
 - The next batch is smaller, and is queued round-robin with the slow requests of all clients
   (``service.quotas.slow_requests``).

@@ -1,8 +1,10 @@
 """Track the unanswered requests of one connection.
 
-A session passes batches to the service, and the replies back to the connection, which decides when a batch may start.
-A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
-connection limits. Waiting claims do not count, nor do long polls, because they can take minutes.
+A session passes batches of requests to the service, and passes the replies back to the connection. The connection
+decides when a batch may start, and limits the number of requests *in flight*.
+
+A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as in flight. Waiting
+claims and long polls do not count, because they can take minutes.
 
 A *token session* is the result of accepting a token: the service, restricted to that token's permissions.
 """
@@ -73,9 +75,9 @@ class Session:
         # The callbacks of the connection.
         self._send = send
         self._assign_tenant = assign_tenant
-        # The following collections hold what ``abandon`` must cancel or release. Submitted operations are not tracked,
-        # because they cannot be cancelled. ``_unread`` has the memory reservations of query replies that are not
-        # written yet.
+        # Track unfinished work, so that ``abandon()`` can cancel or release it. Submitted operations are not tracked,
+        # because they cannot be cancelled.
+        # This first set holds the memory reservations of query replies that are not written yet.
         self._unread: set[Reservation] = set()
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()

@@ -123,7 +123,7 @@ class Listing:
         """Return up to ``limit`` tasks, and the cursor of the next page if there is one.
 
         Args:
-            passes: the wanted states. All queues are scanned for those of one pass before the next begins.
+            passes: the wanted states, one set per pass. Each pass scans all queues before the next pass begins.
             cursor: where to begin.
             limit: the most tasks to return.
             with_values: whether to read their values too.
@@ -268,9 +268,9 @@ async def jobs(
     """Return a page of the jobs that match a filter."""
     states = (document.state,) if document.state else _ALL_STATES
     cursor = Cursor.parse(document.cursor) if document.cursor else Cursor(document.since)
-    # Use the first page's ``since``, which the cursor stores, for all pages. A client that converts a relative time
-    # such as "2 days ago" sends a new ``since`` with each page, and the backend restarts its search whenever the filter
-    # changes.
+    # Keep the filter the same on all pages, because the backend restarts its search when the filter changes. A client
+    # that converts a relative time such as "2 days ago" sends a new ``since`` value with each page. So use the first
+    # page's value, which the cursor stores.
     listing = Listing(call, client, replace(document, since=cursor.time), document.text)
     tasks, following = await listing.page(
         [states], cursor, document.limit, with_values=not document.omit_values

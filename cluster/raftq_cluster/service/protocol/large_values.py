@@ -26,8 +26,8 @@ from raftq_cluster.service.refusals import over_limit, refusal_of, refusal_of_do
 
 T = TypeVar("T")
 
-# ``_VALUE_FIELDS`` are the request fields that can hold large data. ``_PART_LISTS`` are the lists in a request whose
-# items can have these fields.
+# Where a request can hold large data. The first tuple names the fields. The second names the request's lists whose
+# items can also have those fields.
 _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",

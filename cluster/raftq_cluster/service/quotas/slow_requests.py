@@ -103,7 +103,7 @@ class FairScheduler:
 
 
 class ThreadScheduler:
-    """Runs work that is too long for the event loop in threads: one call per tenant at a time, round-robin."""
+    """Uses threads for work that is too long for the event loop. Tenants take turns, each with one call at a time."""
 
     def __init__(self) -> None:
         self._threads = asyncio.Semaphore(MAX_THREADS)

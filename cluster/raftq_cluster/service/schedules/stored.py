@@ -145,9 +145,9 @@ class StoredSchedule(
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
-            # The timing is unchanged, but recompute the next run anyway, and take the earlier of the two times. If the
-            # clock was once set ahead, ``stored.due`` is too late. For the same reason, ignore a previous run that lies
-            # in the future.
+            # If the clock was once set ahead, ``stored.due`` is too late. So recompute the next run even though the
+            # timing is unchanged, and take the earlier time. For the same reason, ignore a previous run that lies in
+            # the future.
             previous_ms = stored.previous_due or -1
             next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
             return min(stored.due, next_ms or stored.due)

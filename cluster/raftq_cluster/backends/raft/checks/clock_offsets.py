@@ -1,16 +1,16 @@
 """Calculate how far the members' clocks are apart, and decide which of them are off. Pure: no clock, no network.
 
-Each member sends the others its time, and echoes their last timestamps with how long ago it received them. From that
-the receiver calculates the round-trip time, and the sender's clock to within half of that time (Cristian 1989, NTP).
-A slow network makes the result less exact, but not wrong.
+Each member sends its time to the others. It also echoes each peer's last timestamp, and says how long ago that
+timestamp arrived. From this, the receiver calculates the round-trip time and the sender's clock. The error is at most
+half a round trip (Cristian 1989, NTP). A slow network makes the result less exact, but not wrong.
 
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
 ``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
 always eligible for leadership.
 
-To decide that, each clock gets an interval (``_Span``) around its offset, so wide that two clocks agree if their
-intervals overlap. A clock is ok if its interval has a point that lies in the intervals of a majority of the voters.
-Only the endpoints need to be tested (Marzullo's algorithm).
+To find the clocks that are off, each clock gets an interval (``_Span``) around its offset. The width is chosen so that
+two clocks agree if their intervals overlap. A clock is ok if some point of its interval lies in a majority of the
+voters' intervals. Only the endpoints need to be tested (Marzullo's algorithm).
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -43,9 +43,11 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # At most this many old log entries are kept for a lagging follower, to limit the memory that they use.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# A snapshot is also due when a restart would take long to replay the log. That is the case if applying the entries
-# since the last snapshot took at least ``REPLAY_S``, and at least ``REPLAY_RATIO`` times as long as writing that
-# snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes no extra snapshots.
+# A snapshot is also due when a restart would take long to replay the log. The estimate is the time spent applying
+# entries since the last snapshot. It must be at least ``REPLAY_S``. It must also be at least ``REPLAY_RATIO`` times as
+# long as
+# writing that snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes no extra
+# snapshots.
 REPLAY_S: Final = 1.0
 REPLAY_RATIO: Final = 4
 # The assumed write speed, for estimating the cost of a snapshot that this process did not write itself.
@@ -53,9 +55,12 @@ WRITE_BYTES_PER_S: Final = 100 << 20
 # A stopping node takes a snapshot only if that saves at least this much time, compared with replaying the log at the
 # next start.
 MIN_SAVED_S: Final = 0.5
-# A snapshot is also due when it is cheap: so many operations were applied since the last snapshot that writing a new
-# one adds only a few percent to their CPU time (``scripts/bench restart``). The required number of operations is the
-# sum of a fixed minimum, a number per record (task or idempotency key), and one operation per so many bytes of state.
+# A snapshot is also due when it is cheap, compared with the operations applied since the last snapshot. Cheap means
+# that it adds only a few percent to their CPU time (``scripts/bench restart``). The required number of operations is
+# the sum of:
+# - a fixed minimum;
+# - a few operations per record (task or idempotency key);
+# - one operation per ``CHEAP_BYTES_PER_OPERATION`` bytes of state.
 MIN_CHEAP_OPERATIONS: Final = 10_000
 CHEAP_OPERATIONS_PER_RECORD: Final = 4
 CHEAP_BYTES_PER_OPERATION: Final = 400
@@ -107,9 +112,9 @@ class CompactionLimits(NamedTuple):
     bytes_kept: int = 8 << 20  # the limit on the total size of the ``entries_kept`` entries
     # Replaces ``bytes_kept`` while a lagging follower still needs the entries.
     bytes_lagging: int = 64 << 20
-    # For a lagging follower, the log may also keep old entries up to this multiple of the state's size, unless the disk
-    # is nearly full. The follower then has time to receive a whole snapshot and still find the later entries in the
-    # log, provided that the transfer is faster than clients write.
+    # After a lagging follower has received a whole snapshot, it needs the later log entries. So the log may also keep
+    # old entries for it, up to this multiple of the state's size. That is enough if the transfer is faster than clients
+    # write. This allowance does not apply on a nearly full disk.
     lagging_ratio: int = 2
     # On a nearly full disk, a snapshot is taken early, once the log has grown by this much. Compacting less would not
     # free a whole segment file.
@@ -123,8 +128,9 @@ class Compactor:
     """Takes the snapshots of one node, one at a time, and compacts its log.
 
     Calls ``fail`` with an error message if the disk fails or the state cannot be written; the node must then stop.
-    ``last_bytes`` is the size of the snapshot from which the node has started, and whose state ``applier`` still has.
-    ``needed_from`` returns the lowest log index that a follower may still need, None if there is none.
+    The applier must still hold the state of the snapshot from which the node started. Pass that snapshot's size as
+    ``last_bytes``. The callback ``needed_from`` returns the lowest log index that a follower may still need, or None if
+    there is no such index.
     """
 
     def __init__(
@@ -228,7 +234,7 @@ class Compactor:
     def serve_full_follower(self, next_index: int) -> None:
         """Make a follower whose disk is full catch up from a snapshot, rather than from the log.
 
-        Replaying the log from its ``next_index`` would rebuild the backlog that its disk cannot hold.
+        If the follower replayed the log from ``next_index``, it would rebuild a backlog that does not fit on its disk.
         """
         is_outdated = 5 * self._transfer_bytes() < 4 * self._last_estimate_bytes
         if is_outdated or self._last_index < next_index:
@@ -556,8 +562,8 @@ class Compactor:
         """
         wal = self._wal
         limits = self._limits
-        # If snapshots are frequent, keep more entries. Otherwise the log would be too short for a briefly offline
-        # member to catch up from, should this node become the leader.
+        # If snapshots are frequent, keep more entries. This node may become the leader. Its log must then be long
+        # enough for a briefly offline member to catch up.
         if is_frequent:
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
         if self._is_segment_needed_back(index):

@@ -159,7 +159,9 @@ class Store:
             self.wal.note_committed(index)
 
     def begin_sync(self) -> SyncPlan:
-        """Write all buffered changes and return the plan for syncing them, hard state first. One sync at a time.
+        """Write all buffered changes, and return the plan for syncing them.
+
+        The plan syncs the hard state (term and vote) first. Only one sync may run at a time.
 
         Raises:
             StorageFullError: there is no space; nothing is lost, the next call tries again.

@@ -49,7 +49,8 @@ class SegmentScan(NamedTuple):
     damage: Damage
     # The intact MARK (sync position) records that lie beyond the damage at ``end``.
     stray: list[Record]
-    # The disk locations of the entries whose ``body`` was dropped to save memory, by ``Record.end``.
+    # To save memory, some entries' bodies were dropped. This maps each such entry's ``Record.end`` to its disk
+    # location.
     paged: dict[int, Paged]
 
 
@@ -69,7 +70,8 @@ class RecoveredLog(NamedTuple):
     # The end of the last record, ignoring MARK records, which are only bookkeeping about syncs.
     content_end: Position
     synced: Position  # how far the log is known to be on disk
-    # The bytes after ``synced``, one range per segment. They may not be on disk, so the caller rewrites and syncs them.
+    # The bytes after the ``synced`` position, one range per segment. These bytes may not be on disk, so the caller
+    # rewrites and syncs them.
     unconfirmed: list[ByteRange]
     floor: int
     # The commit index found on disk. It is stored lazily, so the real commit index may be higher.
