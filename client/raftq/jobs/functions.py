@@ -1,8 +1,10 @@
 """The functions that ``@app.job`` returns, and how they are enqueued.
 
-``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless the insert is
-to be committed later: with ``app.batch()``, with the running job, or in the caller's database transaction. The id of
-the task is random, and the job's key is a field of the task, which the cluster keeps unique.
+The function ``prepare`` turns a call into the insert of a task. Normally, ``enqueue`` then sends that insert to a node.
+But an insert can also be committed later: with ``app.batch()``, with the running job, or in the caller's database
+transaction.
+
+The task's id is random. The job's key is a separate field of the task, and the cluster keeps the keys unique.
 """
 
 import dataclasses
@@ -143,8 +145,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Return a copy of the function that enqueues its jobs with these options, added to any earlier ones.
 
         A default value, such as ``key=None``, counts as not given, so it does not undo an earlier option.
-        A child or a follow-up inherits ``group``, ``priority`` and ``history``; ``group=None``, ``priority=0`` and
-        ``history=True`` opt out.
+        A child or a follow-up job inherits the options ``group``, ``priority`` and ``history``. To prevent that, pass
+        ``group=None``, ``priority=0`` or ``history=True``.
 
         Args:
             key: allow only one job of this function with this key at a time. If the key is in use, nothing changes,
@@ -204,7 +206,11 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         return self._with_options(set_options)
 
     def _with_options(self, options: CallOptions) -> Self:
-        """Return a copy with these options added. A new ``at`` replaces ``delay`` and ``after``, and vice versa."""
+        """Return a copy of the function with these options added.
+
+        The option ``at`` removes the earlier options ``delay`` and ``after``. Either of those removes an earlier
+        ``at``.
+        """
         merged = self._options | options
         if "at_ms" in options:
             merged.pop("delay_s", None)
@@ -240,8 +246,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Return a handle for the job with this id, or with this key. Sends no request.
 
         Several jobs can use one key over time, so a handle by key looks the job up at each call. It finds the oldest
-        job that has not ended, or the latest job if all have ended. If a job with ``replace=True`` is waiting for the
-        key, ``cancel``, ``result`` and ``after=`` include that job.
+        job that has not ended, or the latest job if all have ended. A job with ``replace=True`` may be waiting for the
+        key. In that case, the methods ``cancel`` and ``result`` and the option ``after=`` also cover the waiting job.
         """
         if id is not None and key is None:
             return self._handle_class(self, id)
@@ -458,8 +464,8 @@ def prepare(
     ref.dependencies = dependencies
     if job.is_replacement:
         _check_replacement(options)
-    # Send ``keep`` and ``expires`` with each job. Workers also store them in the cluster for the whole function, but
-    # those values may be missing or come from another release.
+    # Send the options ``keep`` and ``expires`` with each job. The cluster also has per-function values, which workers
+    # store. But those values may be missing or come from another release.
     keep_ms = kept_for_ms(function)
     expires_ms = options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
@@ -495,7 +501,7 @@ def _refuse_while_worker_loads(function: JobFunction[..., Any]) -> None:
 def _headers_of(function: JobFunction[..., Any], job: Job[Any] | None) -> dict[str, str]:
     """Return the headers of a new job, or of a schedule if ``job`` is None.
 
-    The app's header hooks are not called in a workflow's body, because the body is replayed.
+    The app's header hooks are not called inside a workflow function, because that function is replayed.
     """
     is_unrecorded = job is not None and options_of(function).get("history") is False
     headers = {HISTORY_HEADER: "off"} if is_unrecorded else {}
@@ -619,7 +625,7 @@ def stored_key(key: object) -> str:
     hash. The beginning is kept so that ``key_prefix`` can still match. The TypeScript package must store the same text.
 
     Raises:
-        ValueError: the key is empty. Otherwise all jobs whose key is missing by accident would be the same job.
+        ValueError: the key is empty. If that were allowed, all jobs with an accidentally empty key would be one job.
     """
     text = str(key)
     if not text:

@@ -1,9 +1,9 @@
 """End a job whose task a worker may hold.
 
 A running job cannot just be moved or deleted. Its task must stay until the function has stopped, because otherwise a
-new job with the same ``key=`` could run at the same time. So the node's verb ``cancel`` only sets
-``Task.cancelled``. The worker sees that at its next renewal, stops the function, and releases the task, which
-ends it. If the worker dies, the cluster ends the job when the lease expires.
+new job with the same ``key=`` could run at the same time. So a ``cancel`` request only sets the field
+``Task.cancelled``. The worker sees that field when it next renews the lease. It then stops the function and releases
+the task. The release ends the job. If the worker dies, the cluster ends the job when the lease expires.
 
 Each renewal by the worker changes the task's version, so :func:`change_held` retries after a conflict.
 """

@@ -32,7 +32,7 @@ def encode_chunk(chunk: object) -> Raw:
     """
     try:
         text = encode_payload(encode(chunk, "the chunk"))
-        # Check the nesting now. Chunks are sent in batches, and one too deeply nested chunk would fail its whole batch.
+        # Check the nesting now. Chunks are sent in batches, and a whole batch fails if one chunk is nested too deeply.
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except (InvalidRequest, MalformedError, TooLarge) as error:
         raise ValueError(f"the chunk cannot be emitted: {error}") from None
@@ -40,10 +40,10 @@ def encode_chunk(chunk: object) -> Raw:
 
 
 def first_cursor_of(id_: str) -> int:
-    """Return the number that is added to a stream position to form a cursor, if the job was looked up by key.
+    """Return the cursor offset for a job that was looked up by key. A cursor is this offset plus a stream position.
 
-    Several jobs can use one key over time. The number is a hash of the job's id, so a reader can recognize and refuse a
-    cursor from another of those jobs.
+    The offset lets a reader recognize and refuse a cursor from another job, because several jobs can use one key over
+    time. The offset is a hash of the job's id.
     """
     return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 

@@ -83,8 +83,8 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
     """Return the encoded journal entries of ``page`` and of all following pages, which are fetched here."""
     texts: list[Raw] = []
     while True:
-        # A workflow that restarts between two pages gets a new journal, and the next page begins at its start. In that
-        # case, drop the entries that were read from the old journal.
+        # Drop the entries read so far if the workflow has restarted between two pages. A restart creates a new journal,
+        # so the next page begins at the start of that journal.
         if page.position == page.start:
             texts.clear()
         texts += [record.value or Raw() for record in page.records]
@@ -96,9 +96,11 @@ async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]
 class Draft(NamedTuple):
     """An entry to append, with everything that is stored in the same transaction.
 
-    ``message_count`` is the number of inbox messages that the entry consumes. ``inserts`` create the child tasks that
-    the entry starts. ``changes`` free the keys of those children from older tasks. ``appends`` copy the journals of
-    failed children to the new children that resume them.
+    Attributes:
+        message_count: the number of inbox messages that the entry consumes.
+        inserts: the child tasks that the entry starts.
+        changes: the changes that make older tasks give up their keys, so that the new children can use those keys.
+        appends: the journal copies for new children that resume failed ones. Each gets the failed child's journal.
     """
 
     entry: wire.JournalEntry
@@ -113,8 +115,11 @@ class Draft(NamedTuple):
 class Bookmark(NamedTuple):
     """Identifies a journal's last entry, so that a later claim can continue to read from there.
 
-    ``run`` names the journal, ``position`` and ``text`` belong to the entry, and ``size_bytes`` is the journal's size
-    including the entry.
+    Attributes:
+        run: the name of the journal.
+        position: the entry's position in the journal.
+        text: the encoded entry.
+        size_bytes: the size of the journal, including the entry.
     """
 
     run: str
@@ -136,7 +141,7 @@ class Journal:
         self.run = ""
         self.length = self.size_bytes = 0
         self.unread = 0
-        """The number of inbox messages at the last read, minus those that journal entries have consumed since."""
+        """How many inbox messages are left: the count at the last read, minus the messages consumed since then."""
         self.only_signals: tuple[str, ...] | None = None
         """Tells the node, with each append, which signal names to accept for this workflow. None means all."""
         self.has_stream = False  # whether an earlier claim has written to the output stream
@@ -321,8 +326,8 @@ class Journal:
     def _pause_for(self, error: Overloaded) -> Snooze:
         text = "task %s of %s is released for %s, and then repeats what it could not store: %s"
         _log.warning(text, self._task.id, self._task.queue, FULL_STORE_PAUSE, error)
-        # The refused results exist only in memory, and are lost with this claim. So name their attempts in the task's
-        # error. The next claim reads that error, and records those attempts as failed.
+        # Tell the next claim which step attempts to record as failed, by naming them in the task's error. The store has
+        # refused their results, which exist only in memory and are lost with this claim.
         if names := list(self.unstored_attempts.values())[:MAX_NAMED_RESULTS]:
             return ResultsRefused(f"{NO_ROOM} {', '.join(names)}", FULL_STORE_PAUSE)
         return Snooze(FULL_STORE_PAUSE)

@@ -1,4 +1,4 @@
-"""During a replay, pair the commands that a journal entry has recorded with those that the code asks for now. Pure.
+"""Pair a journal entry's recorded commands with the commands that the replayed code asks for. Has no side effects.
 
 - Steps and children are paired by name and arguments. Their order is unreliable, because it depends on the Python
   version: ``wait_for`` starts an asyncio task in 3.11, but not from 3.12 on.
@@ -36,7 +36,8 @@ def is_optional(row: Row) -> bool:
 def command_for(row: Row, pending: Iterable[C]) -> C | None:
     """Return the first pending command that equals the recorded ``row``.
 
-    Fall back to the first command whose arguments differ only by added or removed fields, and then to None.
+    If no command is equal, return the first command whose arguments differ only by added or removed fields. If there is
+    no such command either, return None.
     """
     similar = None
     for command in pending:
@@ -51,7 +52,7 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
 
 
 def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
-    """Match the timers that the body has asked for with those that a journal entry has recorded.
+    """Match a journal entry's recorded timers with the timers that the workflow function has asked for.
 
     The keys of the result are indexes into ``entry.commands``. Raise CodeChanged if the match is ambiguous.
     """

@@ -28,10 +28,10 @@ def replayed(
 ) -> WorkflowMachine:
     """Replay entries on ``machine``, and return the machine to continue with.
 
-    If the code does not match, retry on new machines in which more ``flow.patched`` calls return True. If one matches,
-    close ``machine`` and return the new one.
+    If the workflow's code does not match the entries, retry on new machines in which more ``flow.patched`` calls return
+    True. If such a replay succeeds, close ``machine`` and return the new machine.
 
-    ``call(method, *args)`` runs each method that executes the body.
+    Machine methods that execute the workflow function are invoked through ``call(method, *args)``.
 
     Raises:
         CodeChanged: no combination of patches matches. The error comes from the replay without inferred patches.

@@ -24,8 +24,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-# To end a body's thread, each of its flow calls raises GeneratorExit, up to this many times. If the body catches all of
-# these exceptions, its thread is left blocked.
+# Limits the attempts to end the thread that runs a workflow function. Each attempt raises GeneratorExit from one of the
+# function's ``flow`` calls. If the function catches all of these exceptions, its thread is left blocked.
 MAX_REFUSALS: Final = 100
 
 
@@ -35,8 +35,9 @@ class BodyThread:
     def __init__(self, machine: WorkflowMachine) -> None:
         self._machine = machine
         self._thread: threading.Thread | None = None
-        # A request is (function to call on the loop, None, None), or (None, result, error) when the body has ended. A
-        # response is (result, error).
+        # The workflow's thread and the event loop communicate through these two queues:
+        # - To have a function called on the loop, the thread sends (function, None, None) and gets (result, error).
+        # - When the workflow function has ended, the thread sends (None, result, error).
         self._requests: SimpleQueue[tuple[Any, Any, BaseException | None]] = SimpleQueue()
         self._responses: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
 
@@ -66,7 +67,7 @@ class BodyThread:
             self._requests.put((None, body(), None))
         except BaseException as error:  # noqa: BLE001 - raised on the loop
             if self._machine.loop.is_closed():
-                # Break the reference cycle that keeps the body's variables in memory.
+                # Break the reference cycle that keeps the workflow function's variables in memory.
                 error.__traceback__ = None
             self._requests.put((None, None, error))
 
@@ -161,7 +162,9 @@ class Flow(BaseFlow):
     ) -> list[R | Exception]: ...
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""
-        listed = list(items)  # iterate in the body's thread, because a generator may use the flow
+        listed = list(
+            items
+        )  # iterate in the workflow's thread, because a generator may use the flow
         return self._await(lambda flow: flow.map(function, listed, **options))
 
     def compensate(self) -> None:
@@ -211,7 +214,7 @@ class Flow(BaseFlow):
         return self._body.call(lambda: _future_of(pending))
 
     def first(self, *pending: Pending[Any]) -> Pending[Any]:
-        """Wait until any of ``pending`` has ended. Return the one whose end the workflow's journal records first.
+        """Wait until any of the given operations has ended. Return the first to end, according to the journal.
 
         The others continue, unless you :meth:`cancel` them. So a ``receive`` that you do not cancel still consumes the
         next signal.

@@ -1,8 +1,8 @@
 """Typed signals and updates. An update is a signal that gets a reply. This module does no I/O.
 
-A reply is stored as metadata of a journal entry, because the workflow does not wait for it as it does for a step.
-During a replay, the body calls ``reply`` again. The new value is ignored in favour of the stored reply, because the
-sender may already have received that reply.
+A workflow waits for a step, but not for a reply. So a reply is stored as metadata of a journal entry. During a replay,
+the workflow function calls ``reply`` again. The new value is ignored in favour of the stored reply, because the sender
+may already have received that reply.
 """
 
 import weakref
@@ -84,7 +84,10 @@ def _name_of(request: "UpdateRequest[Any, Any]") -> str:
 
 
 def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any]:
-    """Return ``name`` if it is a ``Signal``, or build one from a string and ``type_``. Raises TypeError if invalid."""
+    """Convert a name and a type to a ``Signal``. If ``name`` already is a ``Signal``, return it unchanged.
+
+    Raises TypeError if the arguments are invalid.
+    """
     if isinstance(name, str):
         return Signal(name, type_)
     if not isinstance(name, Signal) or type_ is not Any:
@@ -93,10 +96,11 @@ def signal_of(name: str | Signal[Any, Any], type_: Any = Any) -> Signal[Any, Any
 
 
 class UpdateRequest(Generic[V, R]):
-    """An update that the body has received. Answer it once, now or later, from any of the body's tasks.
+    """An update that a workflow has received. Answer it once, now or later, from any asyncio task of the workflow.
 
-    The sender gets the answer when it is durable, together with the ``flow.progress`` of that moment. It gets
-    ``UpdateUnanswered`` if the body ends or restarts first, or no longer has a reference to the request.
+    Once the answer is durable, the sender gets it, together with the ``flow.progress`` of that moment. The sender gets
+    ``UpdateUnanswered`` instead if the workflow function ends, restarts or drops its last reference to this request
+    before answering.
     """
 
     def __init__(
@@ -156,9 +160,9 @@ class Replies:
     """
 
     def __init__(self) -> None:
-        self.updates: dict[str, wire.Signal] = {}  # the updates that the body has received
+        self.updates: dict[str, wire.Signal] = {}  # the updates that the workflow has received
         self.unstored: dict[str, UpdateReply] = {}
-        # The replies from before the last restart, by the ``Signal.identity()`` of the updates that they answer.
+        # The replies from before the workflow's last restart. Each key is the answered update's ``Signal.identity()``.
         self.earlier: dict[str, UpdateReply | None] = {}
         self._stored: dict[str, UpdateReply] = {}
         self._open: dict[str, weakref.ref[object]] = {}
@@ -178,21 +182,22 @@ class Replies:
         if self._open.pop(number, None) is None:
             raise MisuseError(f"the update {self.updates[number].name} is already answered")
         stored = self._stored.get(number)
-        # A stored reply is final, except "unanswered": after a requeue, the body can still answer.
+        # Keep a reply that is already stored. Only the state "unanswered" may be overwritten, because the workflow can
+        # still answer after it is requeued.
         if stored is not None and stored.state != "unanswered":
             return stored
         self.unstored[number] = reply
         return reply
 
     def is_closed(self, number: str) -> bool:
-        """Return whether the body has received an update, and can no longer answer it."""
+        """Return whether the workflow has received this update, and can no longer answer it."""
         return number in self.updates and number not in self._open
 
     def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
         """Mark the updates that still wait for an answer as "unanswered".
 
         With ``only_unreferenced``, mark only the updates whose request object has been freed. The time at which an
-        object is freed can differ in a replay. That is harmless, because the workflow's body cannot observe the mark.
+        object is freed can differ in a replay. That is harmless, because the workflow function cannot observe the mark.
         """
         for number, request in list(self._open.items()):
             if not only_unreferenced or request() is None:

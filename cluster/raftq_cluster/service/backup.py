@@ -144,7 +144,7 @@ class IncomingFile:
         self._shard = shard
         self._is_default_shard = is_default_shard
         self._log_format = log_format
-        # ``open`` reads ``id`` and ``seq`` from the file's header.
+        # The method ``open`` sets the next two attributes from the file's header.
         self.id = ""
         # Tasks are numbered in order of insertion. This is the last number that the exporting cluster has used.
         self.seq = 0

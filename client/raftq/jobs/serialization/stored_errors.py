@@ -24,7 +24,8 @@ NOT_JSON: Final = object()
 _HOOK: Final = partial(encode_custom, arrays=False)
 MAX_ERROR_FIELDS: Final = 20
 MAX_RESPONSE_BYTES: Final = 1_000
-# These exceptions are never rebuilt. In a workflow's body, they would act as control flow instead of as a failure.
+# These exceptions are never rebuilt from a stored error. If raised in a workflow function, they would act as control
+# flow instead of as a failure.
 _CONTROL_FLOW: Final = (
     StopIteration,
     GeneratorExit,

@@ -235,10 +235,10 @@ class LeaseRenewer:
         # When the fallback thread, which renews leases while the event loop is blocked, began its latest renewal.
         self._fallback_began_s = 0.0
         self._lock = os_threads.new_lock()
-        """Guards the leases against the fallback thread.
+        """Prevents races between the event loop and the fallback thread, which renews leases if the loop is blocked.
 
-        That thread must not take a lease whose commit is just starting, nor record a new version (``_extend``) at the
-        same time as the event loop.
+        The fallback thread must not take a lease whose commit is just starting. Also, the thread and the loop must not
+        record a new task version (``_extend``) at the same time.
         """
 
         # The loop that renews leases and the loop that writes values sleep on these alarms.
@@ -367,8 +367,8 @@ class LeaseRenewer:
     ) -> None:
         """Send a large request by calling ``send``, after all earlier large requests have ended.
 
-        ``leases`` cannot be renewed during the transfer, so they are first extended by the time that ``size_bytes`` may
-        take.
+        The given leases cannot be renewed during the transfer. So they are first extended by the time that it may take
+        to send ``size_bytes`` bytes.
 
         The caller must have paused the normal renewals of the leases, with ``pin`` or ``_begin_request``. Extending a
         lease changes its task's version, and may reveal that the lease is lost.
@@ -508,9 +508,10 @@ class LeaseRenewer:
         self._watched.add(task.id)
 
     async def _read_watched(self) -> None:
-        """Poll the watched tasks, and renew those that have changed, which reveals a cancellation or a lost lease.
+        """Poll the watched tasks, to notice a cancellation or a lost lease.
 
-        Polling uses reads, because unlike renewals they write nothing to the cluster's log.
+        If a task has changed, its lease is renewed, and the renewal reveals what happened. The polling itself uses
+        reads, because unlike renewals they write nothing to the cluster's log.
         """
         while self._watched:
             await self._clock.sleep(WATCH_S)
@@ -596,7 +597,7 @@ class LeaseRenewer:
     def _wake_for_idle(self, leases: Iterable[Lease]) -> None:
         """Wake the write loop, and if needed the renewal loop, because these leases are no longer in use.
 
-        The loops skip leases that are in use when they compute how long to sleep, so they might wake too late.
+        Without this call, the loops might wake too late. They ignore leases in use when they compute how long to sleep.
         """
         self._write_alarm.set()
         for lease in leases:
@@ -663,8 +664,8 @@ class LeaseRenewer:
             task = held.get(lease.task.id)
             if task is None or not lease.follows_changes or self._leases.get(task.id) is not lease:
                 self._mark_lost(lease, "version")
-            # Adopt a newer version. Also adopt a version that is older than the one known before the read, which means
-            # that the cluster was restored from a backup.
+            # Adopt the task that was read if its version is newer. Also adopt it if the cluster was restored from a
+            # backup. A restore shows as a version below the one that was known before the read.
             elif task.version > lease.task.version or task.version < known_versions[task.id]:
                 # Leave ``expires_at`` unchanged, because reading a task does not renew its lease.
                 lease.task = task

@@ -222,8 +222,8 @@ class _RootCapture:
             self._add(logging.lastResort)
         if not any(isinstance(handler, JobLogHandler) for handler in root.handlers):
             self._add(JobLogHandler())
-        # Lower the root logger's level, unless the application has configured logging. Records below that level are
-        # never created, so they could not be captured.
+        # Lower the root logger's level so that the wanted records can be captured: a logger creates no records below
+        # its level. Leave the level alone if the application has configured logging.
         if root.level > level and not self._is_configured:
             self._undo.callback(root.setLevel, root.level)
             root.setLevel(level)

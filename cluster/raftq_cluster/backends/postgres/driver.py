@@ -40,7 +40,7 @@ class Connection:
     Args:
         opened: a new connection, which this object now owns.
         timeout_s: a slower statement raises ``TimeoutError``; None means no timeout.
-        server_timeout_ms: the server's ``statement_timeout``, which a connection without a session sets each time.
+        server_timeout_ms: the server's ``statement_timeout``. If ``has_session`` is false, each transaction sets it.
         has_session: whether settings and prepared statements outlive a transaction. Behind a pooler they do not.
     """
 

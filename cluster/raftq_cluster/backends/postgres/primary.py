@@ -49,7 +49,7 @@ class Primary:
         # The connection that the last call of ``find`` has returned.
         self._searcher: Connection | None = None
         self._followers: WeakSet[Connection] = WeakSet()
-        # The timeouts of the running calls of ``connect``. ``find`` expires them to abort those calls.
+        # One timeout for each ``connect()`` call in progress. To abort those calls, ``find()`` expires their timeouts.
         self._attempts: set[asyncio.Timeout] = set()
 
     async def find(self) -> Connection:

@@ -86,7 +86,7 @@ def take_members(state: State, queue: Queue, max_bytes: int) -> list[Task]:
 def _due_group(state: State, queue: Queue) -> Group[Task]:
     """Return the next group whose batch is full or has waited long enough.
 
-    The group's ready tasks are sorted first, as far as this log entry's budget for sorting (``sorts_left``) allows.
+    The group's ready tasks are sorted first. Sorting stops early if this log entry uses up its budget (``sorts_left``).
     """
     groups = queue.use_groups()
     while True:

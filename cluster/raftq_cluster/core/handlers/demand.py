@@ -55,7 +55,7 @@ def claimable_work(
 
 
 def _new_work(state: State, queue: Queue, now_ms: int, headroom: int) -> _Work:
-    """Return the number of claimable tasks other than started workflows, and since when they have waited."""
+    """Return how many tasks are claimable, and since when they have waited. Started workflows do not count."""
     starts = queue.allowed_starts(now_ms)
     count = queue.eligible_count() - queue.woken()
     if queue.rate is not None and queue.rate.is_underused(queue.empty_at_us, now_ms):
@@ -79,7 +79,7 @@ def _batch_wait_ms(queue: Queue) -> int:
 def _work_of_groups(
     state: State, queue: Queue, groups: GroupedReady[Task], now_ms: int, headroom: int
 ) -> _Work:
-    """Return how many tasks the groups' limits allow to start, and since when they have waited.
+    """Return how many tasks can start within their groups' limits, and since when those tasks have waited.
 
     The caller applies the limits of the whole queue.
     """

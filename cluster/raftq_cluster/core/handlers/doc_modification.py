@@ -1,12 +1,14 @@
 """Change docs in three steps: check all parts (``failures``), calculate the result (``plan``), and apply it.
 
-A doc set is all docs of a namespace with the same key; they share one version and one lease. A client cannot write a
-set that another client holds. Each operation that writes a set raises its version by one. A new set starts at
-``DocStore.first_version``, which is above the versions of all deleted sets, so that no set repeats a version. After the
-operation, the set is held for the longest lease that a part asks for, or else released.
-
 A *part* is one insert, change, delete, depend or lease. Parts arrive as plain tuples, so their fields are read by
-position. Claims are in ``doc_claims``.
+position.
+
+A *doc set* is all docs of a namespace with the same key. These docs share one version and one lease. A client cannot
+write a set that another client holds. Each operation that writes a set raises its version by one. A new set starts at
+``DocStore.first_version``, which is above the versions of all deleted sets, so that no set repeats a version. After the
+operation, the set is held for the longest lease that a part asks for, or is released if no part asks for a lease.
+
+The module ``doc_claims`` handles claims.
 """
 
 from typing import Final, NamedTuple, TypeAlias

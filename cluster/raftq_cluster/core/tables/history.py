@@ -91,7 +91,10 @@ class HistoryEvents:
             self.events[-1] = event._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
 
     def attach_reports(self, first: int, by_id: Mapping[str, tuple[bytes, bytes]]) -> None:
-        """Copy each task's ``(result, log)`` from ``by_id`` into the task's events, from index ``first`` on."""
+        """Attach each task's reported result and log to its events in ``self.events[first:]``.
+
+        ``by_id`` maps a task's id to ``(result, log)``.
+        """
         for position in range(first, len(self.events)):
             event = self.events[position]
             if event.before.id in by_id:

@@ -24,8 +24,8 @@ from raftq_cluster.core.tables.sorted_list import SortedList
 
 AWAITS_SIGNAL: Final = "awaits_signal"
 AWAITS_DROPPED: Final = "awaits_dropped"
-# Byte patterns that find fields of ``raftq.wire.journal.entries.Waits`` in a status without parsing it. They can match
-# elsewhere too, so a reader must decode the status to be sure.
+# These byte patterns find fields in a workflow's status (``raftq.wire.journal.entries.Waits``) without parsing it. A
+# pattern can also match other text in the status, so a reader must decode the status to be sure.
 _SIGNALS_FIELD: Final = b'"signals":'
 DROPPED_FIELD: Final = b'"dropped":['
 

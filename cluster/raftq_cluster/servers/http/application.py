@@ -46,7 +46,8 @@ from raftq_cluster.service.protocol.large_values import build, decode_large, ren
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
-# While a token has too many unread responses, its further responses wait. They check the quota again at this interval.
+# How often a waiting response checks its token's quota again. A response waits while the clients with that token have
+# too many unread responses.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 _CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line feeds

@@ -5,8 +5,8 @@ If it cannot find the next request, the stream is *broken*. The protocol extends
 ``docs/text-protocol.md``.
 
 A *counted* request (``enq``, ``call``) declares the length of its body, which may contain line ends. Its *head* is all
-that comes before the body. Every other request ends with its line, by LF or CRLF. So does a counted request with the
-length 0, whose body is the rest of the line; that spares you the counting if you type requests by hand.
+that comes before the body. Every other request ends with its line, by LF or CRLF. If a counted request declares the
+length 0, its body is the rest of the line. That spares you the counting if you type requests by hand.
 
     7 enq /mail 5 hello    ->  (b"enq", b"7", b"/mail", b"hello")    the head is "7 enq /mail 5 "
     8 ack /mail 41         ->  (b"ack", b"8", b"/mail", b"41")
@@ -128,8 +128,8 @@ class RequestParser:
         # A line must not exceed ``max_body_bytes`` either. The fast path of ``_parse`` checks only the length of the
         # line, and would otherwise accept an oversized body.
         self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
-        # The chunks of an incomplete request, and the size that they must reach before they are parsed again (0 if that
-        # size is unknown).
+        # The chunks of an incomplete request. They are parsed again once their total size reaches ``_wanted_bytes``,
+        # which is 0 if the needed size is unknown.
         self._buffered: list[bytes] = []
         self._wanted_bytes = 0
         # While an oversized body is being discarded: the head of its request, and how many bytes are still to come.
@@ -167,8 +167,8 @@ class RequestParser:
     def _take_buffered(self, requests: list[Request]) -> bytes:
         """Return the buffered bytes that remain to be parsed.
 
-        As a shortcut, if the buffer begins with a long request that is complete and ends with LF, that request is
-        appended to ``requests`` and left out of the returned bytes. This way its body is copied only once.
+        A shortcut ensures that a long body is copied only once. It applies if the buffer begins with a long request
+        that is complete and ends with LF. That request is appended to ``requests`` and left out of the returned bytes.
         """
         chunks = self._buffered
         head = self._parse_head(chunks[0]) if self._wanted_bytes > MAX_LINE_BYTES else None
@@ -239,8 +239,8 @@ class RequestParser:
         text = _join_lines(line, following, head.body_end)
         if len(text) < head.body_end:
             return text
-        # Check the body's size first, and the line end second. The errors then come in the same order as when the
-        # request arrives in several chunks.
+        # Errors must come in the same order whether a request arrives in one chunk or in several. So check the body's
+        # size first, and the line end second.
         is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))
@@ -295,9 +295,10 @@ class RequestParser:
         raise _no_line_end(head)
 
     def _parse_head(self, text: bytes) -> _Head | None:
-        """Return the head of a request with a declared body length; None for other requests or an incomplete head.
+        """Parse the head (the part before the body) of a request that declares its body's length.
 
-        A LEN of 0 also gives None, because it means that the body is the rest of the line.
+        Return None for any other request, or if the head is incomplete. Also return None if the declared length is 0,
+        which means that the body is the rest of the line.
         """
         if not text[:1].isdigit():
             raise _BrokenStreamError(NO_RID, b"a request starts with its id, a number")
@@ -367,7 +368,7 @@ def _canonical_rid(digits: bytes) -> bytes:
 
 
 def _join_lines(line: bytes, following: Iterator[bytes], end: int) -> bytes:
-    """Join a line with those that follow until there are ``end`` bytes, or no more lines."""
+    """Join a line with the following lines. Stop when the result has at least ``end`` bytes, or the lines run out."""
     chunks = [line]
     size = len(line)
     while size < end and (more := next(following, None)) is not None:

@@ -1,8 +1,8 @@
 """Report memory and disks that are filling up: how full they are, what takes the space, and how to free it.
 
-A resource is reported as a warning once it is ``WARNING_PERCENT`` full, and as critical while the lack of it causes new
-tasks to be refused. For a disk, 100 % is the space that the node uses plus the space that is still free for tasks, not
-the size of the whole disk.
+A resource is reported as a warning once it is ``WARNING_PERCENT`` full. It is reported as critical while new tasks are
+refused for lack of it. For a disk, 100 % is not the size of the whole disk. It is the space that the node uses, plus
+the space that is still free for tasks.
 """
 
 from collections.abc import Iterator, Sequence

@@ -20,8 +20,10 @@ MAX_DEPTH: Final = 100
 class Ancestry:
     """The unfinished ancestors of one page of tasks.
 
-    ``shielded`` has the ids of the children that are shielded from cancellation, and ``cancelling`` the ids of the
-    workflows that are being cancelled. Both cover the page's tasks and their ancestors.
+    Two sets of ids cover both the page's tasks and their ancestors:
+
+    - ``shielded``: the children that are shielded from cancellation.
+    - ``cancelling``: the workflows that are being cancelled.
     """
 
     def __init__(self) -> None:
@@ -32,7 +34,7 @@ class Ancestry:
     async def read(self, reader: ServiceApi, tasks: Sequence[wire.Task]) -> None:
         """Read the ancestors of ``tasks``, one generation at a time.
 
-        The tasks that have a parent are read again too, because a listing omits their headers.
+        If a given task has a parent, the task itself is read again, because the listing has omitted its header.
         """
         self._tasks = {
             task.id: task for task in tasks if task.kind == "workflow" and not task.parent

@@ -1,8 +1,8 @@
 """Start, signal, fork and read workflows for clients that know nothing of how they are stored.
 
 ``raftq.wire.journal.entries`` defines the stored form. A start and a signal are each one modification. A fork or a read
-first checks the client's permission on the workflow function, and then uses the node's own permissions. They are built
-from simpler requests, so they behave the same on every backend, with or without shards.
+first checks the client's permission on the workflow function, and then uses the node's own permissions. Forks and reads
+are built from simpler requests, so they behave the same on every backend, with or without shards.
 
 Journals are written by clients, and so are not trusted. Always read them through :meth:`Store.interpret` or
 ``compute``, which bound the input, and move slow decoding to a thread.
@@ -142,7 +142,7 @@ class Store:
         return task if is_selected else None
 
     async def by_id(self, id_: str) -> wire.Task | None:
-        # Send a ``task`` request and not a ``tasks`` request, because ``task`` works even if other shards are down.
+        # Use the verb "task" because, unlike the verb "tasks", it works even if other shards are down.
         task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
         return task
 

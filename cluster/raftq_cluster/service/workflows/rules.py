@@ -35,8 +35,8 @@ from raftq_cluster.service.protocol.jobs import ENDED_STATES, arguments_in, fiel
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.status import ended_text, status_text
 
-# A fork whose journal is still being copied is delayed by this long, so that no worker claims it. If the copy is still
-# incomplete afterwards, the worker that claims the fork reports it as interrupted.
+# No worker should claim a forked workflow while its journal is being copied, so the fork is delayed by this long. If
+# the copy is still incomplete after the delay, the worker that claims the fork reports it as interrupted.
 _FORK_MS: Final = 60_000
 _FORK_BYTES: Final = 2 * 2**20  # the most bytes of journal entries that one modification copies
 # The fields of the job header that a fork inherits.
@@ -93,9 +93,9 @@ class Logs(NamedTuple):
 
 
 def fork_of(task: wire.Task) -> ForkOf | None:
-    """If a task is a fork whose journal is still being copied, return the workflow and step it was forked from.
+    """Return the workflow and the step from which an incomplete fork was made.
 
-    Return None for any other task.
+    A fork is incomplete while its journal is still being copied. Return None if the task is not such a fork.
     """
     return _decoded(_known_header(task).fork_of, ForkOf)
 

@@ -44,8 +44,8 @@ from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, succ
 # If less than this remains of a request's ``wait_ms``, the request reads the journal once, and does not wait.
 _MIN_WAIT_S: Final = 0.01
 _POLL_MS: Final = 20_000
-# Estimated memory of a cached journal reading (``_Reading``): a fixed part, plus a part for each signal in the journal.
-# They are used to bound the cache.
+# To bound the cache of journals that were read, these sizes estimate the memory of one cache entry (``_Reading``). An
+# entry counts as a fixed size, plus a size for each signal in its journal.
 _READING_BYTES: Final = 4_000
 _SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
@@ -237,8 +237,8 @@ def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | Non
 class _Watch:
     """Follows one workflow's journal, for all requests that wait for their signals to be handled.
 
-    Normally only new entries are read. The journal is reread from the start if a new request's signal may be in the
-    part that was already read, as happens when a client retries.
+    Normally only new entries are read. But a new request's signal may be in the part that was already read, for example
+    when a client retries. In that case the journal is reread from the start.
     """
 
     def __init__(self, store: Store, queue: str, id_: str, reading: _Reading | None) -> None:

@@ -7,8 +7,13 @@ A read continues when this node has applied the entry at the confirmed index. Al
 the event loop share one numbered request. The leader confirms all pending requests together in a round: it sends the
 round's number with AppendEntries, and waits until a majority has echoed that number.
 
-A read is a future, which moves through three lists: ``_new_reads`` until it is in a request, ``_asked`` until that is
-confirmed, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
+A read is a future, which moves through three lists:
+
+1. In ``_new_reads``, it waits to be included in a request.
+2. In ``_asked``, it waits for the leader to confirm that request.
+3. In ``_applying``, it waits until the confirmed index is applied.
+
+The leader sends requests to itself, so its own reads take the same path.
 
 Each process numbers its requests from a random start. Otherwise, after a restart, a late reply to an old request could
 match a new request's number, and let its reads return stale data.

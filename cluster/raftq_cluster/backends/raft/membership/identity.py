@@ -47,7 +47,8 @@ class IdentitySetup:
     async def settle(self) -> NodeIdentity:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
-        While a new node looks for its cluster, this method makes ``peer_handler`` respond to other nodes on its behalf.
+        A new node must respond to other nodes while it looks for its cluster. This method sets up ``peer_handler`` to
+        send those responses.
 
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.

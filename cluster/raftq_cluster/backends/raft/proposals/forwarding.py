@@ -1,8 +1,8 @@
 """Bring operations from this node's clients, and from other nodes, into the leader's log.
 
 A follower packs its proposals into one message to the leader. The leader queues all proposals together. It sends no
-outcomes back: each node applies the log itself and responds to its own clients. ``proposals`` explains why no proposal
-is logged twice, and what happens to proposals when the leader changes.
+outcomes back: each node applies the log itself and responds to its own clients. The module ``proposals`` explains why
+no proposal is logged twice, and what happens to proposals when the leader changes.
 
 A proposal passes through these methods:
 
@@ -219,7 +219,7 @@ class ProposalForwarding:
     # --- completing proposals -----------------------------------------------------------------
 
     def _pop_proposal(self, origin: Origin, data: bytes) -> Proposal | None:
-        """Remove and return the proposal with this origin, whose entry is being applied; None if it is unknown here."""
+        """Remove and return the proposal whose log entry is being applied. Return None if it is unknown here."""
         process, number = origin
         # A negative number identifies a claim that waited for a task (see ``ClaimSharing``).
         if number < 0:
@@ -257,7 +257,10 @@ class ProposalForwarding:
         fail_proposals(unknown, self._applier.index, UNKNOWN, detail)
 
     def stop(self, reason: str) -> None:
-        """Fail all pending proposals: with ``unavailable`` if they are in no log, else with ``outcome_unknown``."""
+        """Fail all pending proposals.
+
+        A proposal that is in no node's log fails with ``unavailable``. All others fail with ``outcome_unknown``.
+        """
         self._empty_queue()
         index = self._applier.index
         forever = float("inf")

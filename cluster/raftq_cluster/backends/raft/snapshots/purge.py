@@ -86,9 +86,10 @@ class Purger:
         await self._until(lambda: not files & inventory.garbage)
 
     async def _free_value_files(self, last_index: int) -> set[int]:
-        """Try to make all value files that contain deleted values deletable, and return their numbers.
+        """Try to free the value files that contain deleted values, so that these files can be removed.
 
-        This takes snapshots, and moves the values that are still in use out of those files.
+        To free the files, this method takes snapshots and moves out the values that are still in use. It returns the
+        numbers of the files.
         """
         inventory = self._store.inventory
         # Wait for the value file that is being written, because it may already contain a deleted value.

@@ -17,7 +17,10 @@ Entry: TypeAlias = tuple[int, bytes]
 
 
 class Paged:
-    """The location of entry ``index`` in a segment file, with the ``size`` and first byte (``kind``) of its data."""
+    """The location of one log entry in a segment file.
+
+    It also records two facts about the entry's data: the length (``size``) and the first byte (``kind``).
+    """
 
     __slots__ = ("index", "kind", "offset", "segment", "size")
 
@@ -37,7 +40,7 @@ def _ignore_miss(_index: int) -> None:
 
 
 class MemoryLog:
-    """The log entries that follow the last compacted entry, whose index is ``base_index``.
+    """The log entries after the last compacted entry. ``base_index`` is the index of that compacted entry.
 
     Accessing an entry outside of the log raises ``IndexError``.
     """
