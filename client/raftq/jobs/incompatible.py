@@ -38,9 +38,10 @@ def incompatible_pause_ms(incompatible_ms: int) -> int:
 
 
 def incompatible_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
-    """Return the exception to raise for a job whose arguments do not match this worker's code, as ``error`` describes.
+    """Return the exception to raise when a job's arguments do not match this worker's code.
 
-    The exception either returns the job to its queue for another worker, or dead-letters the job.
+    ``error`` describes the mismatch. The returned exception either puts the job back in its queue for another worker,
+    or dead-letters the job.
     """
     # Arguments are always stored as a dict. No deploy can make another value valid, so reject the job at once.
     if not isinstance(job.task.value, dict):

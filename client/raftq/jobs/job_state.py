@@ -110,8 +110,8 @@ def final_header(task: Task) -> dict[str, Any] | None:
 def completion(task: Task, result: object = UNSET, function_keep_ms: int | None = None) -> Change:
     """Return the change that finishes a job.
 
-    ``function_keep_ms`` is the function's ``keep``, sent as a fallback. Workers normally store that option in the
-    cluster when they start, and the node then uses the stored value.
+    ``function_keep_ms`` is the job function's ``keep`` option. It is sent only as a fallback. Normally, the node uses
+    the value that workers have stored in the cluster at their start.
     """
     return Change(
         id=task.id,
@@ -140,8 +140,8 @@ def incompatible_ms(task: Task) -> int:
 
 
 def incompatible_header(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a header that records since when the job's arguments have not matched the workers' code.
+    """Return the header for a job whose arguments do not match the workers' code.
 
-    ``fields`` are the header fields that this run has set. They are included too.
+    The header records when the mismatch began. It also includes ``fields``, the header fields that this run has set.
     """
     return {**task.job_header, INCOMPATIBLE_SINCE: task.modified - incompatible_ms(task), **fields}

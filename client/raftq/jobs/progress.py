@@ -32,7 +32,7 @@ class _List(list[Any]):
 
 
 def read_only(value: Any) -> Any:
-    """Return a copy of a JSON value whose dicts and lists raise ``TypeError`` if they are changed in place.
+    """Return a read-only copy of a JSON value. Changing the copy's dicts or lists in place raises ``TypeError``.
 
     A deep copy of the returned value has ordinary, mutable dicts and lists again.
     """

@@ -125,7 +125,7 @@ class RunState:
         return spec_of(self._function).config.is_final(reason, self.attempt)
 
     def store(self, name: str, value: object) -> None:
-        """Set a field of the job's header, and let the worker write it to the cluster, where the next run finds it.
+        """Set a field of the job's header. The worker writes it to the cluster, so that the next run finds it.
 
         A node whose store is full lets a task grow by only 400 bytes, and the progress may take 300 of them. So any
         other field, such as that of an adapter for another library, must grow by less than 100 bytes.
@@ -258,10 +258,10 @@ class RunState:
         return Modification(**merged_fields)
 
     async def _resolve(self, _task: Task, error: DependencyError) -> Modification:
-        """Rebuild a refused commit without the follow-ups whose keys are already in use.
+        """Rebuild a refused commit without its duplicate follow-up jobs, whose keys are already in use.
 
-        The node refuses a commit in which other follow-ups depend on such a duplicate
-        (:func:`raftq.jobs.enqueue.inserts_of`). In the new commit, they depend on the existing job instead.
+        The node refuses a commit if one follow-up depends on a duplicate (:func:`raftq.jobs.enqueue.inserts_of`). In
+        the new commit, that follow-up depends on the existing job with the same key.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
         return self._commit(await bridge_of(self._function.app.client).arun(ask))

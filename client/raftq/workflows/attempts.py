@@ -1,4 +1,7 @@
-"""One attempt of a step, on the worker's own event loop or in a thread. Its outcome is an event for the journal."""
+"""Run one attempt of a workflow step, and turn its outcome into an event for the journal.
+
+The attempt runs on the worker's own event loop or in a thread.
+"""
 
 import asyncio
 import dataclasses
@@ -162,7 +165,9 @@ def name_of_attempt(command: Command) -> str:
 class Attempt:
     """One attempt of a step, which starts as soon as it is created.
 
-    When the function has ended or is abandoned, and its output is stored, ``on_end`` gets the outcome.
+    The callback ``on_end`` receives the outcome. It is called once the step's function has ended or been abandoned, and
+    the function's output has been stored.
+
     A function that still runs ``STUCK_S`` after its interruption is reported to the worker as stuck.
     """
 
@@ -368,7 +373,10 @@ class Attempt:
             check_size(size_bytes, calls.node_limits.value_bytes)
 
     async def _undo_now(self, prepare: Callable[[Any], StepCall], result: object) -> str:
-        """Run the undo of a step whose result cannot be stored, with retries. Return why the undo failed, or ""."""
+        """Undo a step because its result cannot be stored. The undo runs with retries.
+
+        Return "" on success, or the reason why the undo finally failed.
+        """
         failures = 0
         key = f"{self._command.key}.undo"
         self._shared = None
@@ -514,7 +522,7 @@ class Attempt:
         if self._on_end is not None:
             task = self._environment.context.task
             command = self._command
-            # Log in a callback, so that a logging filter that raises cannot keep the attempt from ending.
+            # A logging filter may raise an exception. Log in a callback, so that the attempt ends even then.
             self._loop.call_soon(
                 log_failed_step, task, command.row.name, error, command.failures + 1, pause_ms
             )

@@ -62,8 +62,8 @@ MAX_BODY_S: Final = 60.0
 # A step fails once the workflow's lease has expired this many times while the step ran. The limit is below
 # ``MAX_EXPIRED_LEASES``, so that the workflow can still run its undo steps before the node dead-letters it.
 MAX_CRASHES: Final = 5
-# When a journal reaches its entry or size limit, the body is cancelled, which fails the workflow. The journal may then
-# grow to this multiple of the limits, to record the cancellation and the undos.
+# When a journal reaches its entry or size limit, the workflow function is cancelled, and the workflow fails. The
+# journal must still record the cancellation and the undos, so it may grow to this multiple of the limits.
 RESERVE_FACTOR: Final = 1.25
 UNDO_BYTES: Final = 512  # the journal space that is reserved for each undo that may have to run
 # Once a journal is full, a result above this size is replaced by a failure, unless an undo needs the result.
@@ -128,7 +128,7 @@ class Runner:
         # Set if a step's output is refused for a full store or a lost lease. The main loop raises it to end the claim.
         self._interruption: Snooze | None = None
         self._reported: wire.Waits | None = None  # the last status that this claim has reported
-        # The last known ``flow.progress``, for detecting when the body changes it.
+        # The last known ``flow.progress``, kept to detect that the workflow function has changed it.
         self._progress = status.progress_of(task)
         # The next three fields are keyed by the number of an unfinished step, timer or child.
         self._attempts: dict[int, Attempt] = {}
@@ -168,8 +168,8 @@ class Runner:
     async def run(self) -> Completion:
         """Run the workflow until it ends or has to wait. Return the commit that ends this claim of its task."""
         self._refuse_incomplete_fork()
-        # Set the task that the body's log records refer to. Show attempt 0 if only a step has failed. Omit the task's
-        # value, which would otherwise stay in memory for as long as the workflow is cached.
+        # Tell logging which task the workflow function runs for. Show attempt 0 if only a step has failed. Omit the
+        # task's value, which would otherwise stay in memory for as long as the workflow is cached.
         attempt = 0 if self._task.reason_code == "step_failed" else self._task.attempt
         running_task.set(
             msgspec.structs.replace(self._task, attempt=attempt, value_json=msgspec.UNSET)
@@ -275,8 +275,8 @@ class Runner:
         now_ms = self._now_ms()
         steps = self._due_steps(now_ms)
         suspect = self._suspect_step(now_ms)
-        # If one more expired lease would make the node dead-letter the workflow, its undos would never run. In that
-        # case, fail every step that has crashed before, so that the body can still compensate.
+        # One more expired lease may make the node dead-letter the workflow, whose undos would then never run. If the
+        # workflow is at that point, fail every step that has crashed before, so that it can still compensate.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
         for command in steps if suspect is None or is_last_chance else [suspect]:
             crashes = command.crashes + 1
@@ -319,7 +319,7 @@ class Runner:
             header = to_raw(
                 {name: fields[name] for name in ARGUMENT_FIELDS if name in fields}, max_bytes
             )
-            # The results of jobs that were passed as arguments share the start entry, so check that they fit too.
+            # Other jobs can be passed as arguments. Check that their results fit into the rest of the start entry.
             to_raw(parents, max_bytes - len(arguments) - len(header))
         except RaftqError as error:
             raise Reject(f"the arguments of the workflow cannot be stored: {error}") from None
@@ -455,7 +455,7 @@ class Runner:
             channel_of(self._context).change_contents(job_header=header)
 
     def _note_progress(self) -> bool:
-        """Save the body's ``flow.progress`` for the claim's final commit, and return whether it has changed."""
+        """Return whether ``flow.progress`` has changed. If so, save the new value for the claim's final commit."""
         has_changed = self._machine.progress != self._progress
         if has_changed:
             self._progress = self._endings.progress = self._machine.progress
@@ -591,9 +591,9 @@ class Runner:
         return events
 
     def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
-        """Give the events to the workflow's body, except those for commands that have ended.
+        """Pass events to the workflow function, and return the events that were passed.
 
-        Return the events given.
+        An event is skipped if its command (such as a step or a timer) has already ended.
         """
         fed: list[wire.Event] = []
         for _, event, _ in events:
@@ -617,7 +617,7 @@ class Runner:
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
-        # Maps each child whose key another task holds to the change that frees the key (None if it cannot be freed).
+        # A child conflicts if another task holds its key. The value is the change that frees the key, or else None.
         conflicts: dict[Command, Change | None] = {}
         while True:
             commands = _limited(self._commands_to_record(fed), max_children)
@@ -676,7 +676,7 @@ class Runner:
         error: RaftqError,
         conflicts: dict[Command, Change | None],
     ) -> bool:
-        """Add the children whose keys are in use to ``conflicts``, and return whether there are any.
+        """Return whether any children were refused because their keys are in use. Record them in ``conflicts``.
 
         Each child is mapped to the change that frees its key, or to None if there is no such change.
         """
@@ -739,8 +739,8 @@ class Runner:
     def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
         """Return the events to store, which are unchanged unless the journal is full.
 
-        If it is full, add an event that cancels the body. Also drop signals and large results, to leave the remaining
-        space for the undos.
+        If the journal is full, add an event that cancels the workflow function. Also drop signals and large results, to
+        leave the remaining space for the undos.
         """
         machine = self._machine
         length = self._journal.length
@@ -918,9 +918,10 @@ class Runner:
 
 
 def _body_caller(program: Program, services: WorkerServices, task: Task) -> Callable[..., object]:
-    """Return a function ``call(method, *args)`` for running the methods that execute a workflow's body.
+    """Return a wrapper, ``call(method, *args)``, for all calls that run the workflow function.
 
-    If the worker has a supervisor, each call has a deadline, so that the supervisor notices a body that blocks.
+    If the worker has a supervisor, the wrapper gives each call a deadline. The supervisor can then notice that the
+    workflow function blocks.
     """
     if services.shared is None:
         return operator.call

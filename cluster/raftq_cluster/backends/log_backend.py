@@ -114,10 +114,10 @@ class LogBackend(ABC):
             asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
-        """Unregister the waiting claims that can get one of the tasks that ``operations`` will make ready.
+        """Unregister and return the waiting claims that can get a task once the given operations make it ready.
 
-        Return those claims, and the callback for their outcomes. The caller must put the claims after ``operations`` in
-        the log entry.
+        Also return the callback for the claims' outcomes. In the log entry, the caller must put the claims after the
+        operations.
         """
         taken = self._waiting_claims.take_for(operations, self._machine)
 

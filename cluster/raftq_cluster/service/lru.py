@@ -8,7 +8,10 @@ V = TypeVar("V")
 
 
 class Lru(Generic[K, V]):
-    """A cache whose entries' weights add up to at most ``max_weight``. Only :meth:`put` marks one as recently used."""
+    """A cache that evicts the least recently used entries.
+
+    Each entry has a weight, and the total is at most ``max_weight``. Only :meth:`put` marks an entry as recently used.
+    """
 
     def __init__(self, max_weight: int) -> None:
         self.entries: dict[K, V] = {}  # least recently used first; callers only read it

@@ -1,7 +1,7 @@
 """Send the commits of a worker.
 
-The commits of tasks that end while a request is in flight are merged into the next request. That request waits only a
-few milliseconds for the previous response, so several requests are in flight on a slow network.
+Tasks may end while a request is in flight. Their commits are then merged into the next request. That request waits only
+a few milliseconds for the previous response. So on a slow network, several requests are in flight at once.
 
 If a merged request is refused, each commit is sent separately, so that no task fails because of another task. Some
 commits are never merged, because merging could change their outcome: those that write docs, depend on other tasks, post
@@ -69,7 +69,8 @@ class _Commit:
 class Committer:
     """Commits modifications. It retries a commit until its outcome is known, and never applies it twice.
 
-    If ``leases`` is given, the leases of a large commit's tasks are extended, so that they outlast its transfer.
+    A large commit takes time to transfer. If ``leases`` is given, the commit's tasks get longer leases that outlast the
+    transfer.
     """
 
     def __init__(
@@ -85,7 +86,8 @@ class Committer:
         self._stats = stats
         self._waiting: list[_Commit] = []
         self._is_scheduled = False  # whether ``_send_waiting`` is about to take a batch
-        # For each request in flight, the ids of the workflows whose journals that request appends to.
+        # One set for each request in flight. If the request appends to a workflow's journal, the set has that
+        # workflow's id.
         self._in_flight: list[set[str]] = []
         # Like ``_in_flight``, but for large requests, including those that still wait to be sent.
         self._uploads: list[set[str]] = []
@@ -179,8 +181,8 @@ class Committer:
         if any(
             change.id in appended for appended in self._uploads for change in modification.changes
         ):
-            # A commit changes a workflow whose large journal append is not stored yet, and must not overtake that
-            # append. So pretend that each commit is large too, because large requests are sent in order.
+            # One of the commits changes a workflow, and must not overtake that workflow's large journal append, which
+            # is not stored yet. Large requests are sent in order, so pretend that each commit is large.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
         else:
             error = await self._send_once(modification, "", "raise" if self._leases else "wait")

@@ -28,7 +28,8 @@ class HashCheck:
     def __init__(self, start: Applied) -> None:
         # This node's hashes after its recent log entries. The backend appends one for each entry that it applies.
         self.own = deque([start], ENTRIES_KEPT)
-        # For each other node, the log index of the latest comparison if the hashes matched, or None if they differed.
+        # The result of the latest comparison with each other node. It is the compared log index if the hashes matched,
+        # and None if they differed.
         self.verified: dict[UUID, int | None] = {}
         self.count = 0
         self._previous: dict[UUID, Applied] = {}

@@ -81,8 +81,13 @@ class GroupCommit:
     Take 100 busy clients. Without the wait, 50 requests arrive while the entry of the other 50 is being committed, and
     the two groups alternate forever. With it, all 100 share an entry, which costs little more than one for 50.
 
-    For each entry, the leader calls ``note_responded`` when it has applied the previous one, ``keep_waiting`` until
-    that returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
+    For each entry, the leader makes these calls:
+
+    1. ``note_responded``, when it has applied the previous entry.
+    2. ``keep_waiting``, until that returns False.
+    3. ``note_appended``.
+
+    When the wait times out, ``callback`` is called to start the leader's next round.
 
     If clients send no further requests, waiting only adds latency. So consecutive useless waits cause an exponential
     backoff: the next 0, 2, 6, ... entries skip the wait. The leader does not call ``note_responded`` during this
@@ -127,10 +132,10 @@ class GroupCommit:
         return not self._backoff_left
 
     def note_responded(self) -> None:
-        """Record that clients have their responses, and expect one new proposal for each completed proposal.
+        """Record that clients have received their responses, and may now send new proposals.
 
-        The next entry waits for these proposals as long as the previous entry took to complete, but at most
-        ``MAX_WAIT_S``.
+        One new proposal is expected for each completed proposal, and the next log entry waits for the new ones. Its
+        timeout is the time that the previous entry took to complete, but at most ``MAX_WAIT_S``.
 
         The caller must first queue the proposals that have already arrived. Otherwise they would be counted as new.
         """
@@ -142,7 +147,11 @@ class GroupCommit:
     def keep_waiting(self) -> bool:
         """Return whether to delay the next entry for more proposals. The queue must not be empty.
 
-        The wait ends when most of the expected proposals are queued, they fill an entry, or the deadline has passed.
+        The wait ends in any of these cases:
+
+        - Most of the expected proposals are queued.
+        - The queued proposals fill an entry.
+        - The deadline has passed.
         """
         queued = len(self._queue)
         expected = self._answered + self._queued_before
@@ -162,10 +171,10 @@ class GroupCommit:
         return False
 
     def _end_wait(self, queued: int) -> None:
-        """Stop waiting for more proposals. If the wait was useless, suspend waiting for the next entries.
+        """Stop waiting for more proposals. If the wait was useless, let the next entries skip their wait.
 
-        A wait was useless if no proposal arrived during it, or if fewer than half of the clients that had just been
-        answered sent a new proposal.
+        The wait is for the clients that have just been answered. It was useless if fewer than half of them sent a new
+        proposal, or if no proposal arrived during the wait.
         """
         self._is_waiting = False
         if self._timer is not None:

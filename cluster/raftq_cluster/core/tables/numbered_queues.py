@@ -13,7 +13,7 @@ from typing import Final
 from raftq_cluster.core.tables.first_versions import FirstVersions
 
 MAX_KEPT: Final = 10_000
-# The most queues whose exact serial counters one log entry merges into hash slots (half a millisecond of work).
+# One log entry folds at most this many queues into hash slots. That takes half a millisecond.
 MAX_FOLDS_PER_ENTRY: Final = 1_000
 
 
@@ -27,8 +27,8 @@ class NumberedQueues:
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
-        # The serials from which the queues that were evicted from ``kept`` continue. This reuses ``FirstVersions``,
-        # which hashes each name to a slot, and keeps the highest number for each slot.
+        # A queue that was evicted from ``kept`` gets its next serial from this table. The class ``FirstVersions`` is
+        # reused for that: it hashes each name to a slot, and keeps the highest number for each slot.
         self.first_serials = FirstVersions()
 
     def __len__(self) -> int:
@@ -58,7 +58,7 @@ class NumberedQueues:
         return next_serial, made_by_taskq
 
     def fold(self) -> None:
-        """Shrink ``kept`` toward ``MAX_KEPT`` queues, by passing its oldest queues to ``fold_queue``."""
+        """Evict the oldest queues from ``kept`` if it has more than ``MAX_KEPT``. The work per call is limited."""
         for _ in range(min(MAX_FOLDS_PER_ENTRY, len(self.kept) - MAX_KEPT)):
             self.fold_queue(next(iter(self.kept)))
 

@@ -70,13 +70,13 @@ class RateLimits:
         # the prefixes that have many buckets.
         self._by_prefix: dict[str, Deadlines] = {}
         self._large: dict[str, None] = {}
-        # Maps each queue whose ready tasks wait for a rate token or for a batch to the time at which that wait ends.
+        # The queues whose ready tasks wait for a rate token or for a batch. A queue's deadline is the end of its wait.
         self.waiting = Deadlines()
 
         # The next two tables are maintained by ``handlers/group_rates``.
         # ``throttled`` maps each group that has run out of rate tokens to the time of its next token.
         self.throttled = Deadlines()
-        # An ordered set of the groups whose rate has changed, and whose entry in ``throttled`` may be out of date.
+        # An ordered set of the groups whose rate has changed. Their entries in ``throttled`` may be out of date.
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:

@@ -18,7 +18,10 @@ class Upload(NamedTuple):
 
 
 class UploadTable:
-    """Uploads by id, ordered by the arrival of their latest part, which is also the order in which they expire."""
+    """Uploads by id, in the order in which they expire.
+
+    The upload that has gone longest without a new part comes first.
+    """
 
     __slots__ = ("by_id", "size_bytes")
 

@@ -20,7 +20,10 @@ def offer_value(state: State, holder: Holder) -> None:
 
 
 def offer_side_values(state: State, task: Task, old: OptionalTuple = ()) -> None:
-    """Let the backend move a job's large header and result to disk, unless they are unchanged from ``old``."""
+    """Let the backend move a job's header and result to disk, if they are large and are new or changed.
+
+    ``old`` holds the task's previous optional fields, if any.
+    """
     for name, value in side_values_of(task.shared.optional):
         is_large = len(value) >= state.offered.min_bytes
         if is_large and value is not dict(side_values_of(old)).get(name):

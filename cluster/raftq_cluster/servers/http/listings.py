@@ -20,7 +20,7 @@ async def send_listing(
     *,
     is_stale: bool,
 ) -> web.StreamResponse:
-    """Send a document that reflects the log index ``index``. With ``is_stale``, a header marks it as stale.
+    """Send a listing of the state at the given log index. If ``is_stale`` is set, a header marks it as stale.
 
     Raises:
         Refusal: ``too_busy``: too many responses have not been read yet.

@@ -98,7 +98,7 @@ def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
 
 
 def _has_posts(modify: op.Modify) -> bool:
-    """Return whether a modification sends signals, whose receipts are stored like idempotency keys."""
+    """Return whether a modification sends signals. A signal's receipt is stored like an idempotency key."""
     return bool(op.more_of(modify).posts)
 
 

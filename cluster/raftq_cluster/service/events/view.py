@@ -1,4 +1,4 @@
-"""Read events as one client may see them: only of queues on which it has ``read`` permission.
+"""Read events for one client. The client sees a queue's events only if it has ``read`` permission on the queue.
 
 Readers search the window of recent events (see ``window``) in short time slices, one reader at a time, because a search
 blocks the event loop.
@@ -41,7 +41,7 @@ SCAN_BYTES: Final = 32 * 1024
 # A reader with more unread log entries than this counts as far behind, and ``ReaderScheduler`` gives it a lower
 # priority.
 BEHIND_ENTRIES: Final = 100
-# One time slice of a search for a task's events returns at most this many events.
+# The search for a task's events runs in time slices. Each slice returns at most this many events.
 MAX_SCAN_EVENTS: Final = 1_000
 # ``EventView.of_queue`` stops searching after this many time slices.
 MAX_SCANS: Final = 50
@@ -129,7 +129,7 @@ class EventView:
 
     @property
     def _since(self) -> Cursor:
-        """The earliest cursor from which the node still has all events that this client may read."""
+        """The earliest cursor from which this client can read without missing an event that it is allowed to see."""
         return self._feed.window.start_for(self._grants)[0]
 
     def restricted(self, grants: Grants, tenant: str = NO_TOKEN) -> "EventView":
@@ -359,7 +359,7 @@ def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
         return event if queue else None
     if allows(grants, READ, event.to):
         return event._replace(queue=queue)
-    # Hide the error too, because it is stored in the task, which is now in a queue that the client may not read.
+    # The task has moved to a queue that the client may not read. Hide that queue's name, and the task's error.
     return event._replace(to="", error="") if queue else None
 
 

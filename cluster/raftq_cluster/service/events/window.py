@@ -87,7 +87,8 @@ def mask_of(kinds: set[int] | frozenset[int]) -> int:
 class EventWindow:
     """The most recent events, oldest first.
 
-    The window has all events after the cursor ``since``, whose log time is ``since_ms``. See also :meth:`start_for`.
+    The window has all events after the cursor ``since``. ``since_ms`` is the log time of that cursor. See also
+    :meth:`start_for`.
     """
 
     def __init__(self) -> None:
@@ -184,7 +185,10 @@ class EventWindow:
         return bisect_right(self._entries, cursor, key=_cursor_of)
 
     def _drop_oldest(self) -> None:
-        """Free space by dropping the oldest entries, except those of prefixes that are within their reserved share."""
+        """Free space by dropping the oldest entries.
+
+        Each queue prefix has a reserved share of the window. A prefix that is within its share keeps its entries.
+        """
         target_bytes = self._max_bytes - self._max_bytes // DROPPED_PART
         by_prefix = self._bytes_by_prefix
         dropped = self._last_dropped

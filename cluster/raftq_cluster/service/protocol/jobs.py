@@ -55,7 +55,10 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
 
 
 def check_completion(change: wire.Change, path: str) -> None:
-    """Raise ``Refusal`` with ``invalid`` if a change with ``complete`` has a field that would be ignored."""
+    """Check a change that completes a job (``complete=True``).
+
+    If the change has a field that would be ignored, raise ``Refusal`` with the code ``invalid``.
+    """
     used = wire.Change(id=change.id, version=change.version, err=change.err, complete=True)
     used.result = change.result
     used.log = change.log

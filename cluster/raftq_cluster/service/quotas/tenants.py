@@ -1,11 +1,11 @@
 """Per-tenant quotas on the resources of a node, so that one client does not exhaust them by accident.
 
-The tenant of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
-tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/reference/security.md`` lists
-the quotas.
+A *tenant* is the name of a client's token. Resources such as connections and waiting claims are charged to their
+client's tenant. A node without tokens cannot tell its clients apart, so the tenant is always "", and only the total
+limit applies. ``docs/reference/security.md`` lists the quotas.
 
-The tenant of an operator, whose token has all permissions, begins with ``UNLIMITED``. Only operators can use the last
-part of a limit, so that they can still reach a node that tenants have exhausted.
+An operator is a client whose token has all permissions. An operator's tenant name begins with ``UNLIMITED``. The last
+part of each limit is reserved for operators, so that they can still reach a node that tenants have exhausted.
 """
 
 import asyncio

@@ -4,10 +4,10 @@ A node whose clock is off, or not yet compared, does not campaign. A leader whos
 voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node campaigns whatever its clock shows.
 ``clock_offsets`` decides which clocks are off.
 
-*Log time* is the clock with which the leader stamps log entries. A node starts its log time at its own wall clock,
-which may be wrong. If the node became the leader with that time, leases and idempotency keys could expire early. So it
-first adopts the log time of a peer whose log time is *established*, which means that it comes from a leader, directly
-or through other peers.
+*Log time* is the clock with which the leader stamps log entries. A node's log time is *established* if it comes from a
+leader, directly or through other peers. At first, a node takes its log time from its own wall clock, which may be
+wrong. If the node became the leader with that time, leases and idempotency keys could expire early. So the node first
+adopts the established log time of a peer.
 """
 
 import logging

@@ -176,10 +176,12 @@ class Consensus:
         return term == self.core.term or self._log.memory.holds(index, term)
 
     def durable_position(self) -> tuple[int, int] | None:
-        """Return the current term and the last index that is on disk and known to match the leader's log.
+        """Return the current term and the last durable log index, or None while the term is not on disk.
 
-        Returns None while the term is not on disk. Peers remember this pair. If this node later reports a lower
-        ``last_position``, they know that its data directory was replaced by an older copy (``peer_positions``).
+        An index counts only if its entry is on disk and is known to match the leader's log.
+
+        Peers remember this pair, to detect that this node's data directory was replaced by an older copy. The sign of
+        an older copy is that this node later reports a lower ``last_position`` (see ``peer_positions``).
         """
         log = self._log
         term = self.core.term
@@ -293,7 +295,7 @@ class Consensus:
         self.confirm_reads()
 
     def confirm_reads(self) -> None:
-        """Confirm the waiting reads whose ReadIndex round a majority of the voters has acknowledged."""
+        """Confirm each waiting read if a majority of the voters has acknowledged its ReadIndex round."""
         if not self.reads.is_waiting:
             return
         rounds = [
@@ -393,8 +395,8 @@ class Consensus:
         verified, retry_from, prev_index, rows = check_append(
             self._log.memory, core.commit_index, append
         )
-        # Ignore the new entries (``rows``) if the disk is full, or if they would overwrite entries before the leader's
-        # term is saved on disk. This node then rejects the next heartbeat, which makes the leader resend them.
+        # Ignore the new entries (``rows``) in two cases: the disk is full, or they would overwrite entries while the
+        # leader's term is not on disk yet. This node then rejects the next heartbeat, so the leader resends them.
         if rows and not self._may_truncate(append.term, prev_index):
             rows, verified = (), 0
         elif rows:
@@ -426,10 +428,11 @@ class Consensus:
         self._last_append = None
 
     def _may_truncate(self, term: int, prev_index: int) -> bool:
-        """Return whether the entries after ``prev_index`` may be replaced by those of the leader of ``term``.
+        """Return whether the leader of the given term may replace this node's entries after ``prev_index``.
 
-        Truncation must wait until that term is on disk. Otherwise a power cut could leave the node in its old term with
-        a shorter log than it reported in that term, and its peers would reject it as rolled back (``peer_positions``).
+        Truncation must wait until that term is on disk. Otherwise a power cut could leave the node in its old term, but
+        with the truncated log. The node has reported a longer log in that term, so its peers would reject it as rolled
+        back (``peer_positions``).
         """
         is_truncating = prev_index < self._log.memory.last_index
         return not is_truncating or (term == self.core.term and self.is_term_durable)

@@ -1,4 +1,4 @@
-"""Have the leader change the members, transfer its leadership, or upgrade the log format.
+"""Ask the leader to change the members, to transfer its leadership, or to upgrade the log format.
 
 Any node can ask. The leader appends the change if ``consensus.configuration`` allows it, and the change is done when
 its entry is committed. The leader promotes new members by itself, one at a time, when they have caught up.

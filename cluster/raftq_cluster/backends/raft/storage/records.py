@@ -170,9 +170,11 @@ def next_record_offset(data: bytes, offset: int) -> int:
 def is_torn(data: bytes, damaged: DamagedRange) -> bool:
     """Return whether a torn write (a power cut while writing) explains the damage. If not, it is corruption.
 
-    Records are written over zeros, and each sector is written atomically. So after a torn write either the file is too
-    short, or the damaged range contains only zeros in at least one sector. etcd's write-ahead log checks its tail the
-    same way. A record whose own bytes in some sector are all zeros looks torn, whatever has damaged it.
+    Records are written over zeros, and each sector is written atomically. So a torn write leaves one of two signs: the
+    file is too short, or the damaged range contains only zeros in at least one sector. etcd's write-ahead log checks
+    its tail the same way.
+
+    A record's real contents may also be all zeros within some sector. Any damage to such a record looks torn.
     """
     if damaged.stop > len(data):
         return True

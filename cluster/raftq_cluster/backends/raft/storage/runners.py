@@ -57,7 +57,7 @@ Done: TypeAlias = Callable[[Exception | None], None]
 
 
 class Runner(Protocol):
-    """Runs blocking jobs. Wait for a job's ``done`` before submitting another, or they may be reordered."""
+    """Runs blocking jobs. Jobs may be reordered, so wait for a job's ``done`` callback before submitting the next."""
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
         """Run ``job``, then call ``done`` on the owner's thread with the exception that it raised, or None.

@@ -71,9 +71,11 @@ _FAILURES: Final = (OSError, ValueError, PeerError, StartError)
 
 
 def _is_relayed(dialed: str, advertised: str) -> bool:
-    """Return whether a local proxy relayed the connection: ``dialed`` and ``advertised`` are different loopback ports.
+    """Return whether a local proxy has relayed the connection.
 
     ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
+    The connection counts as relayed if both are loopback addresses, but their ports differ.
+
     While a node is down, any local user can listen on its port, relay connections to another node, and read the
     traffic. Other hosts are not checked, because port forwarding can be legitimate there, and TLS prevents
     eavesdropping.
