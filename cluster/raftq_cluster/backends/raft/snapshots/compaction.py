@@ -45,9 +45,8 @@ MAX_ENTRIES_BETWEEN: Final = 200_000
 MAX_ENTRIES_LAGGING: Final = 500_000
 # A snapshot is also due when a restart would take long to replay the log. The estimate is the time spent applying
 # entries since the last snapshot. It must be at least ``REPLAY_S``. It must also be at least ``REPLAY_RATIO`` times as
-# long as
-# writing that snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes no extra
-# snapshots.
+# long as writing that snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes
+# no extra snapshots.
 REPLAY_S: Final = 1.0
 REPLAY_RATIO: Final = 4
 # The assumed write speed, for estimating the cost of a snapshot that this process did not write itself.
