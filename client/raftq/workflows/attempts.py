@@ -50,7 +50,7 @@ from raftq.workflows.values import to_raw
 # The error of a step's attempt that will be retried is truncated to this length in the journal.
 MAX_RETRY_ERROR_CHARS: Final = 300
 # In a cancelled workflow, ``emit`` stops a step by raising a ``Snooze`` with this delay. Normally the cancellation then
-# ends the step for good. If the workflow's body shields the step, it runs again after this delay.
+# ends the step permanently. If the workflow's body shields the step, it runs again after this delay.
 CANCELLED_PAUSE: Final = "1m"
 
 

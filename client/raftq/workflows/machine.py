@@ -87,7 +87,7 @@ class Outcome(NamedTuple):
 class Failure(NamedTuple):
     """Why a workflow has failed, and whether a requeue or only a fork can continue it."""
 
-    redo: wire.Redo  # the journal's final event, which lists what a requeue retries
+    redo: wire.Redo  # the journal's final event, with the work to retry after a requeue
     source: str  # the name of the step or child that raised the workflow's error, or ""
     child: str  # the id of the child that caused the workflow's error, or ""
     # Whether only a fork can continue the workflow, because a requeue would have no step to retry.

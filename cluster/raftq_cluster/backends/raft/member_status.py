@@ -278,7 +278,7 @@ class MemberStatuses:
     def majority_sync_s(self, *, with_running: bool) -> float:
         """Return the seconds within which a majority of the voters completes a sync, according to their last syncs.
 
-        If ``with_running`` is true, a sync in progress counts when it has already taken longer than the last one.
+        With ``with_running``, the elapsed time of a sync in progress is used instead, if that is longer.
         Voters without a recent report are left out. If no majority remains, the slowest remaining voter's time is used.
         """
         since_s = self._monotonic() - LOST_DISCONNECTED_S

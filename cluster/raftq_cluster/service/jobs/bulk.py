@@ -1,8 +1,10 @@
 """Carry out the verbs ``delete_tasks`` and ``move_tasks``, in the shard that has the queue.
 
-Each batch is a page of the queue's listing, and becomes one ordinary modification with the client's permissions. So
-dependents, parents, keys and the history are treated as for a single task. The rows are not converted to documents,
-because converting a task takes longer than deleting it (``scripts/bench backlog-tools``).
+The queue is listed page by page, and each page becomes one ordinary modification with the client's permissions. So the
+usual rules for dependents, parents, keys and the history apply.
+
+This module works on the state machine's task rows. Converting a row to the API's task document would take longer than
+deleting the task (``scripts/bench backlog-tools``).
 """
 
 from collections.abc import Callable, Sequence
