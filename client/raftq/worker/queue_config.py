@@ -9,8 +9,9 @@ from raftq.worker.calls.handlers import HandlerFunction
 from raftq.worker.logs.attempt_logs import Lines
 from raftq.worker.outcomes.retry_policy import RetryPolicy
 
-# How many failed batches may be split in half for each successful call. Further failures count as an outage. If one bad
-# task causes the failures, one half of each split succeeds, so this budget is enough to find that task.
+# A failed batch is split in half to find the bad task. Each successful call allows this many splits, and further
+# failures count as an outage. A few splits are enough: with a single bad task, one half of each split succeeds, which
+# allows more splits.
 FAILURES_PER_SUCCESS: Final = 3
 # A probe is one task of a failed batch that is retried alone, to test whether there really is an outage. This many
 # probes are allowed without a pause between them.
@@ -30,7 +31,7 @@ class CallHistory:
 
     def __init__(self) -> None:
         self._halvings = FAILURES_PER_SUCCESS
-        # How many tasks were retried alone, to test for an outage, since the last successful call.
+        # The number of probes (see ``FIRST_PROBES``) since the last successful call.
         self._probes = 0
         self._probed_ms = 0
 
@@ -77,8 +78,9 @@ class QueueConfig:
     def new_lines(self, *tasks: Task) -> Lines | None:
         """Return the buffer for the log lines of one call, or None if they must not be stored.
 
-        Each task of a batch stores all lines of the call. So lines are kept only if all tasks belong to the same group,
-        and all have the job history enabled.
+        All lines of a batch call are stored with each task of the batch. One group's lines must not appear in another
+        group's history, so the result is None if the batch mixes groups. It is also None if any task has the job
+        history turned off.
         """
         if self.log_level is None:
             return None

@@ -64,8 +64,8 @@ async def export_file(
 
     With ``stale``, export this node's state without asking the leader, so the file may lack the latest changes.
 
-    In a sharded cluster, the file has one section for each name in ``shards``. The chunks are then only the section of
-    ``shard``.
+    In a sharded cluster, the complete file has one section for each name in ``shards``. This function yields only the
+    section for ``shard``.
 
     Raises:
         Refusal: ``unavailable``.

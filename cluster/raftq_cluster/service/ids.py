@@ -14,8 +14,8 @@ from typing import Final
 # Crockford's base 32 alphabet, which omits the letters i, l, o and u.
 _ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 _PREFIX_CHARS: Final = 12
-# The length of the random suffix. A client can test 1,000 ids in 15 ms with a dry run, so guessing one of 2**64
-# suffixes takes millions of years.
+# The length of the random suffix that makes ids unguessable. An attacker can test 1,000 ids in 15 ms with a dry run. At
+# that rate, trying 2**64 suffixes takes millions of years.
 _SUFFIX_BYTES: Final = 8
 _LOW_DIGITS: Final = [f"{number:02x}" for number in range(256)]
 

@@ -68,8 +68,8 @@ class Forward:
     reads_history: bool = False
     """Whether the verb reads the job history.
 
-    History records stay in the shard that wrote them. So if a queue has moved to another shard, ``by_queue`` is not
-    used to select a single shard.
+    When a queue moves to another shard, its existing history stays in the old shard. So a request for the history of a
+    moved queue goes to all shards.
     """
     may_be_partial: bool = False
     """Whether the reply may omit unreachable shards.
@@ -117,8 +117,8 @@ def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
     # Do not truncate a paged result to the limit. The shard's cursor points past all its tasks, so the next page would
     # skip the dropped tasks.
     limit = None if is_paged else request.limit
-    # Use the first cursor found, because at most one shard returns a cursor. A lookup by ids is never paged. A listing
-    # of a task's dependents is paged, but all dependents are in that task's shard.
+    # Use the first cursor found, because at most one shard returns a cursor. For a lookup by ids, no shard does. For a
+    # listing of a task's dependents, only that task's shard does, because all dependents are stored there.
     cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=found[:limit], next=cursor)
 

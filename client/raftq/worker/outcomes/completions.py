@@ -53,7 +53,9 @@ class Completion:
     def for_version(
         self, version: int, id_: str, unwritten: Contents = UNCHANGED, log: str = ""
     ) -> Operations:
-        """Return what to commit, updated to the task's version after all renewals, and with the attempt's log.
+        """Return the operations to commit for the task ``id_``.
+
+        ``version`` is the task's version after all lease renewals. ``log`` is the attempt's log, to be committed too.
 
         ``unwritten`` is a value or job header that the handler has set, but that is not stored yet. It is added to the
         task's change, unless that change sets the same field.
@@ -107,7 +109,7 @@ def with_versions(operations: Operations, versions: dict[str, int]) -> Modificat
 
 
 def _update_own_change(change: Change, version: int, unwritten: Contents, log: str) -> Change:
-    """Prepare a change of the task that the worker holds: set the current version, and add the unwritten contents.
+    """Prepare a change of the worker's own task for the commit, as described in ``Completion.for_version``.
 
     If the change sets no time, delay or lease, it gets a delay of 0, so that the task becomes ready at once.
     """
@@ -139,9 +141,11 @@ def snooze_reason(snooze: Snooze) -> str:
 def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure.
 
-    The task goes to the back of its queue, so that a polling job cannot starve the others. With a delay of zero, the
-    task keeps its position in two cases: the worker is stopping, or the task is a workflow. A workflow snoozes in this
-    way only to be replayed.
+    The task goes to the back of its queue, so that a polling job cannot starve the others. But ``Snooze(0)`` keeps the
+    task's position in two cases:
+
+    - The worker is stopping.
+    - The task is a workflow. Workflows use ``Snooze(0)`` to request a replay, not to poll.
     """
     change = _release_change(task, snooze.delay_ms)
     if reason := snooze_reason(snooze):
@@ -192,6 +196,9 @@ def _release_change(task: Task, delay_ms: int) -> Change:
 
 
 def with_lists(modification: Modification) -> Modification:
-    """Copy each field into a list, because a commit reads it several times and a generator can be read once."""
+    """Return a copy of the modification with each field converted to a list.
+
+    A commit reads each field several times, which would not work if the field were a generator.
+    """
     lists = {name: list(getattr(modification, name)) for name in _MODIFICATION_FIELDS}
     return Modification(**lists)

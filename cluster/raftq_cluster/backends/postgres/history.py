@@ -27,9 +27,11 @@ _IDLE_S: Final = 5
 class PostgresHistory:
     """The tables of the history in a node's database. Connections are opened on demand.
 
-    The callback ``position`` returns the node's last applied log entry, or None in a command that runs no node. A write
-    fails if the database has lost that entry. This check is needed because new entries reuse the log indexes of lost
-    entries. Without it, the history rows of lost entries would displace the rows of new entries.
+    The callback ``position`` returns the node's last applied log entry, or None in a command that runs no node.
+
+    A database failover can lose log entries, and new entries then reuse their log indexes. History rows written for a
+    lost entry would take the place of the new entry's rows. To prevent this, a write fails if the database has lost the
+    node's last applied entry.
     """
 
     def __init__(self, primary: Primary, position: Callable[[], Position | None]) -> None:
@@ -58,7 +60,10 @@ class PostgresHistory:
         self._writer.close()
 
     async def _run(self, session: Session, isolation: str, generator: _SqlGenerator[T]) -> T:
-        """Run the statements that ``generator`` yields in one transaction, and send it the rows of each."""
+        """Run the SQL statements that ``generator`` yields, all in one transaction.
+
+        Each statement's result rows are sent back into the generator.
+        """
         rows: Any = None
         try:
             async with (

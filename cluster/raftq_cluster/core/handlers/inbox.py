@@ -95,10 +95,10 @@ def sender_of(operation: op.Modify) -> str:
 
 
 def _code_of(operation: op.Modify) -> str:
-    """Return the ``reason_code`` of a modification's signals, which says whether the sender is an access token.
+    """Return the ``reason_code`` for a modification's signals. It says whether the sender used an access token.
 
-    Workflows need this to detect repeated signals: each access token has its own signal ids, whereas all senders
-    without a token share theirs.
+    Workflows need this to detect duplicate signals by their ids. Each access token has its own namespace of signal ids.
+    All senders without a token share one namespace.
     """
     return FROM_TOKEN if op.header_of(operation).token else ""
 
@@ -186,7 +186,8 @@ def backlog_refusal(
     ``tasks`` has the recipient of each signal.
     """
     sizes: dict[str, int] = {}
-    # Also check each task that this modification changes: a dead letter accepts signals again once it is requeued.
+    # The loop skips recipients that do not accept signals, such as dead letters. But it never skips a task that this
+    # modification changes, because the change may requeue the task.
     changed = {change[CHANGE_ID] for change in operation.changes}
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         if not (receipt(task).accepted or task.id in changed):
@@ -319,8 +320,9 @@ def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.Change
     suspended = is_delayed and (options.suspend or (was_suspended and new.at == old.at))
     if suspended and options.suspend:
         inbox = state.logs_of(old.id).inbox
-        # If the worker has not seen the whole inbox, make the task ready instead. Compare with ``!=``, because ``seen``
-        # can exceed the inbox's end after a restore from a backup.
+        # If the inbox has unread messages, make the task ready instead of suspending it. ``options.seen`` is how far
+        # the worker has read. Compare with ``!=``, because that position can be past the inbox's end after a restore
+        # from a backup.
         if inbox.end != (inbox.start if options.seen is None else options.seen):
             suspended = False
             new = new._replace(at=state.now_ms)

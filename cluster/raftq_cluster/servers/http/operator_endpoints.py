@@ -1,7 +1,7 @@
 """Endpoints for operators and tools: health checks, metrics, the client's permissions, the OpenAPI document, backups.
 
-``/livez`` returns 200 as long as the process runs. ``/readyz`` does so if this node can serve
-(``backends/readiness``). While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests.
+``/livez`` returns 200 as long as the process runs. ``/readyz`` returns 200 if this node can serve requests (see
+``backends/readiness``). While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests.
 Source: the probes of Kubernetes and rqlite.
 """
 

@@ -19,7 +19,7 @@ from raftq_cluster.service.refusals import Refusal
 
 
 def name_of(path: str | UnsetType) -> str:
-    """Return a path without its trailing "/" or "/*", which is a queue name; "" for the root.
+    """Convert a path to a queue name, by removing a trailing "/" or "/*". Return "" for the root.
 
     Raises ``Refusal`` if the path ends in a partial segment, such as ``/sh*``.
     """

@@ -8,22 +8,22 @@ from typing import Final
 
 # All event readers together may use this fraction of a CPU core. If they need more, they fall behind.
 MAX_CPU_FRACTION: Final = 0.1
-# Readers may exceed that fraction briefly, by using the CPU budget of this many seconds at once.
+# Readers may exceed that fraction briefly: they may spend their CPU budget this many seconds in advance.
 BURST_S: Final = 1.0
 
 
 class ReaderScheduler:
     """Gives a time slice to one event reader at a time. Between two slices, other requests are served.
 
-    Before it searches, a reader acquires these locks in order:
+    Four locks keep one tenant's readers, or many lagging readers, from crowding out the others. Before it searches, a
+    reader acquires them in this order:
 
     1. its tenant's lock for readers that are far behind,
     2. the global lock for readers that are far behind,
     3. its tenant's lock,
     4. the global lock for searching.
 
-    A reader that is up to date skips the first two. Only one reader at a time gets past each lock. So neither one
-    tenant's many readers nor many lagging readers can crowd out the others.
+    A reader that is up to date skips the first two locks.
     """
 
     def __init__(self) -> None:
@@ -31,8 +31,8 @@ class ReaderScheduler:
         self._behind = asyncio.Lock()
         self._by_tenant: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._searching = asyncio.Lock()
-        # The event-loop time until which the CPU budget is spent. Readers get a tenth of the CPU, so 1 ms of searching
-        # advances this time by 10 ms. Readers pause while it is more than ``BURST_S`` in the future.
+        # Readers have used up their CPU budget until this event-loop time. With a budget of 10 %, each 1 ms of
+        # searching adds 10 ms to this time. Readers pause while this time is more than ``BURST_S`` in the future.
         self._used_until = 0.0
         self._is_closed = False
 
