@@ -98,6 +98,7 @@ def _name_of(callee: Any) -> str:
     owner = getattr(callee, "__self__", None)
     if isinstance(owner, type):
         return f"{owner.__name__}.{callee.__name__}"
-    # The functions of ``random`` are methods of a hidden instance, so take a method's module from its instance's class.
+    # For a bound method, use the module that defines the object's class. This is needed for functions such as
+    # ``random.random``, which are really methods of a hidden ``Random`` object.
     is_method = owner is not None and not isinstance(owner, ModuleType)
     return f"{type(owner).__module__ if is_method else callee.__module__}.{callee.__name__}"

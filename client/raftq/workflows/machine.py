@@ -57,7 +57,8 @@ _MAX_DROPPED: Final = 20  # a journal entry stores the errors of at most this ma
 _MAX_REASON_CHARS: Final = 300  # the maximum length of a dropped signal's error
 CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as child tasks
 
-# Decodes the result of a step or child. It takes the JSON value, its metadata, and the record of earlier validations.
+# Decodes the result of a step or child. Its arguments are the JSON value, the value's metadata, and a ``Memo``, which
+# stores the validated value for later replays.
 Decode: TypeAlias = Callable[[Any, Any, Memo], Any]
 Body: TypeAlias = Callable[["WorkflowMachine", wire.Start], Callable[[], Awaitable[Any]]]
 """Decodes a workflow's arguments, and returns a function that begins its body. It can raise CodeChanged."""
@@ -127,18 +128,18 @@ class Command(OrderedFuture):
     last_error = snooze_reason = ""
     crashes = 0
     must_stop = False
-    # Why the node has refused to insert the child. This is cleared once the journal has recorded it.
+    # The node's error, if the node has refused to insert this child. Reset to None once the error is in the journal.
     refusal: wire.StoredError | None = None
     # Whether this command is a failed child workflow that a requeue of its parent can continue.
     can_resume = False
     resumes = ""  # the id of the failed child that this command resumes after a requeue
-    # True if this command is a failed step, and the step's undo has run anyway.
+    # Whether this step has failed because its result could not be stored, and was therefore undone at once.
     was_undone = False
     # Whether this timer is for an absolute date. A fork of the workflow keeps that date. Any other timer restarts in
     # the fork, with its remaining time.
     is_fixed = False
-    # Whether this timer is only a stand-in. A replay creates one where older code may have recorded a timeout, but the
-    # current code sets none.
+    # Whether this timer stands in for a timeout that the current code does not set. A replay creates such timers,
+    # because the journal may contain timeouts from an older version of the code.
     is_placeholder = False
     cancelled_at = 0  # the machine's ``event_count`` when the command was cancelled
     # For the timer of an asyncio timeout: the task that set it.
@@ -339,8 +340,8 @@ class WorkflowMachine:
                 for event in entry.events:
                     self.feed(entry.time, event)
             except MisuseError as error:
-                # The body is stuck in an endless loop. The code that wrote the journal was not, so the code has
-                # changed.
+                # The workflow function is stuck in an endless loop. It got past this point when the journal was
+                # written, so its code must have changed.
                 raise CodeChanged(str(error)) from None
             self._replay_commands(entry, is_superseded=index in superseded)
             self.output.note_replayed(entry, is_superseded=index in superseded)
@@ -369,8 +370,8 @@ class WorkflowMachine:
         self.cancelled_timers = []
         if is_superseded:
             return
-        # Stop waiting for the timeouts that the entry lists as cancelled. They can still be open here: the release that
-        # wrote the entry may have removed a timeout that the current code sets.
+        # Close the timeouts that the entry lists as cancelled. The replay may not have cancelled them itself, because
+        # the entry may come from another version of the code, in which these timeouts were removed.
         for number in entry.cancelled:
             if number in self.open and is_optional(self.open[number].row):
                 del self.open[number]
@@ -518,7 +519,10 @@ class WorkflowMachine:
         self._clear_metadata()
 
     def accepted_signals(self) -> tuple[str, ...] | None:
-        """Return the names of the signals that the journal has room for, or None for all."""
+        """Return the signal names that the node should accept for this workflow, or None to accept all names.
+
+        The names are restricted when too many signals pile up; see ``SignalBacklog.accepted``.
+        """
         return self.backlog.accepted(name for names in self.receivers.values() for name in names)
 
     def is_duplicate(self, event: Event) -> bool:
@@ -528,8 +532,8 @@ class WorkflowMachine:
     def held_signals(self) -> dict[str, wire.Signal]:
         """Return the *held* signals, by signal number.
 
-        A signal is held if a ``receive`` task has taken it, but the workflow function has not awaited that task. This
-        happens, for example, if the task has lost a race.
+        A signal is held if an asyncio task has received it, but the workflow function has not awaited that task. For
+        example, the function waits for the first of two ``receive`` tasks, and ignores the other one.
         """
         tasks = self.receiving_tasks
         self.receiving_tasks = {
@@ -544,9 +548,9 @@ class WorkflowMachine:
         changes = {number: True for number in held if number not in self._recorded_held}
         for number in self._recorded_held:
             count, _, name = number.partition(" ")
-            # Record False for a signal that is no longer held, which means that the workflow has awaited it. But skip
-            # the signal if this replay has not taken it yet. After a requeue, the workflow may not have reached the
-            # ``receive`` call for that signal.
+            # A signal can be missing from ``held`` for two reasons:
+            # - The workflow has now awaited the signal. Record this change as False.
+            # - The replay after a requeue has not yet reached the signal's ``receive`` call. Record nothing.
             if number not in held and int(count) <= self._signals_taken[name]:
                 changes[number] = False
         return changes
@@ -646,11 +650,13 @@ class WorkflowMachine:
         }
 
     def failure(self, error: BaseException) -> Failure:
-        """Return how the workflow can go on after it has failed with this error.
+        """Describe the workflow's failure with ``error``, and decide whether a requeue can continue the workflow.
 
-        A requeue repeats a failed command only if the workflow function has begun no other work since that failure. If
-        the workflow function itself has raised the error, a requeue with new code may succeed, unless steps were
-        already undone.
+        The main rules are:
+
+        - A requeue retries a failed step or child only if the workflow function has begun no other work since.
+        - If the workflow function itself has raised the error, a requeue with fixed code may succeed. But once steps
+          have been undone, only a fork can continue the workflow.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
         # ``final`` lists the failures that a requeue must not repeat. A child workflow that cannot be resumed is one of
@@ -700,10 +706,13 @@ class WorkflowMachine:
         return None
 
     def _timeout_behind(self, error: TimeoutError) -> Command | None:
-        """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised an error, if one has.
+        """Return the timer of the ``asyncio.timeout`` or ``wait_for`` that has raised ``error``, or None.
 
-        The latest expired timer may be the wrong one, because other timeouts can expire in cleanup code. So a timer
-        counts only if it was set before the error, by the main task or by a task that has ended with this error.
+        This need not be the timer that expired last, because more timeouts can expire during the cleanup after the
+        error. So take the latest expired timer that meets both conditions:
+
+        - It was not set during that cleanup.
+        - It was set by the main asyncio task, or by a task that has ended with ``error``.
         """
         expiry = error.__context__
         if not isinstance(expiry, asyncio.CancelledError):
@@ -763,10 +772,10 @@ class WorkflowMachine:
             self._random.seed(self._seed)
 
     def memo(self, owner: str) -> OwnMemo:
-        """Return the store that keeps the validation results for the values of one event.
+        """Return a store for the validated values of one journal event.
 
-        Replays read the stored results, so they all get the same values. ``owner`` names the event: the workflow's
-        start, a result or a signal.
+        A validator may return something different each time, so replays reuse the stored values. ``owner`` names the
+        event: the workflow's start, a result or a signal.
         """
         return OwnMemo(self.decoded, owner, self.max_value_bytes)
 
@@ -821,10 +830,10 @@ class WorkflowMachine:
     ) -> TakenSignal | None:
         """Return the oldest unread signal with a name in ``types``.
 
-        A signal is dropped if its value does not match its type. But it may be postponed, to wait for compatible code,
-        if both of these hold:
+        A signal is normally dropped if its value does not have the expected type. It may instead be postponed, so that
+        another version of the workflow's code can read it. Postponing requires both of these:
 
-        - Its name is in ``may_wait``.
+        - The signal's name is in ``may_wait``.
         - No other unread signal has a name in ``types``.
         """
         self.backlog.note_receive(types)
@@ -910,7 +919,7 @@ class WorkflowMachine:
 
     def _value_of(self, signal: wire.Signal, type_: Any, which: str) -> Any:
         stored = packed(msgspec.json.decode(signal.value), signal.meta)
-        # Remove the flag that says that the value is already validated, because any sender can forge it.
+        # Do not trust the "validated" flag, because any sender could set it to skip validation.
         stored.meta.pop("validated", None)
         stored.meta.pop("typed", None)
         try:
@@ -1136,9 +1145,9 @@ class WorkflowMachine:
         if command is None:
             # The event is for a timer that the current code has cancelled, so ignore it.
             return
-        # The code is incompatible if a timeout expired in the journal, but the code has no such timeout (the command is
-        # then a placeholder). A fork is exempt once it has asked for all the work that it reuses, because the timeout
-        # cannot affect that work.
+        # If a placeholder timer fires, the journal has an expired timeout that the current code does not set. The code
+        # is then incompatible. The exception is a fork that has already asked for all the steps that it reuses from the
+        # original workflow, because the timeout cannot affect those steps.
         if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         if command.kind == "timer":
@@ -1242,7 +1251,8 @@ class WorkflowMachine:
         """
         if self._deadline is not None:
             self._deadline.cancel()
-        for number in list(self.open):  # the fork's ``Redo`` event has left only timers here
+        # Only timers are open here, because ``_on_redo`` has already removed all steps and children.
+        for number in list(self.open):
             timer = self.open.pop(number)
             self.cancelled_timers.append(number)
             timer.number = 0
@@ -1259,8 +1269,8 @@ class WorkflowMachine:
         self.cancel_reason = self.cancel_reason or cancel.reason
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
-                # The cancellation was sent before this step's retry was due, so the retry must not start. Keep its time
-                # in the future, because a step that is due counts as running, and would delay the cancellation.
+                # This step's retry must not start, because the cancellation was sent before the retry was due. So keep
+                # the retry time in the future. Otherwise the step would count as running, and delay the cancellation.
                 command.at = max(command.at, self.loop.now_ms + 1)
         # A workflow that has failed becomes cancelled only if it was already dead-lettered, or has run all its undos.
         # In all other cases it stays failed, because a failed undo can be retried only from the dead-letter queue.

@@ -87,7 +87,11 @@ NO_FILTER: Final = TaskFilter()
 
 
 def _time_of(task: Task) -> int:
-    """Return the time that the filter ``since`` tests: the last change if the task is over, otherwise its insertion."""
+    """Return the time to compare with ``TaskFilter.since``.
+
+    For an ended, dead-lettered or cancelled task, this is the time of its last change. Otherwise it is the time of its
+    creation.
+    """
     is_over = task.has_ended() or task.is_dead_lettered() or task.is_cancelled()
     return task.modified if is_over else task.created
 

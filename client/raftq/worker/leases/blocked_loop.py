@@ -28,10 +28,10 @@ _log = logging.getLogger("raftq.worker")
 
 
 class FallbackRenewer:
-    """A thread that watches the leases of one worker. Create it in the worker's event loop.
+    """A thread that renews a worker's leases while the worker's event loop is blocked. Create it in that event loop.
 
-    ``open_client`` returns another client with the worker's claimant name, because the worker's own client needs the
-    blocked loop. ``advice`` is appended to the warning about the blocked loop.
+    The thread cannot use the worker's client, which runs in the blocked loop. So ``open_client`` must return a separate
+    client with the same claimant name. ``advice`` is appended to the warning about the blocked loop.
     """
 
     def __init__(
@@ -117,7 +117,8 @@ async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[
         for task in current
         if task.claims == known[task.id].claims
     }
-    # Read the values of tasks that were changed meanwhile, because the reply to a renewal does not include values.
+    # If a task's version has changed, its value may have changed too. Fetch such tasks again with their values, because
+    # neither the query above nor the upcoming renewal returns values.
     changed_ids = [task.id for task in held.values() if task.version != known[task.id].version]
     if changed_ids:
         for task in await client.tasks(id=changed_ids, limit=len(changed_ids)):

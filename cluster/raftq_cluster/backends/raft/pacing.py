@@ -18,14 +18,14 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 
 STEP_S: Final = 0.005  # the resolution of the round timer
-# The longest time that group commit delays a proposal. The previous entry's commit latency also limits the delay. But
-# on slow disks, that latency far exceeds the time that clients need to send their next request.
+# The longest time that group commit waits for more proposals. Normally it waits at most as long as the previous entry
+# took to commit. This cap is for slow disks, where a commit takes far longer than clients need to send a new request.
 MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
 # fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
 TIMER_SLACK_S: Final = 0.0001
-# The cap on group commit's exponential backoff. If waiting for more proposals is repeatedly useless, eventually only
-# one log entry in this many waits.
+# The cap on group commit's exponential backoff. Even if waiting for more proposals never helps, the leader tries
+# waiting again after this many log entries.
 MAX_BACKOFF_ENTRIES: Final = 63
 # With this many unapplied entries, a node gives priority to applying them: a leader stops appending, and a follower no
 # longer waits for its disk sync before applying.
@@ -107,8 +107,8 @@ class GroupCommit:
         # When the previous log entry was appended.
         self._appended_s = 0.0
         self._unanswered = 0  # proposals that are appended and have no response yet
-        # The next entry waits until about ``_answered + _queued_before`` proposals are queued, or until the deadline.
-        # The number of proposals that have just been answered. Their clients may soon send new proposals.
+        # The number of proposals that have just been answered. The next log entry waits for about as many new
+        # proposals, or until the deadline.
         self._answered = 0
         # The number of proposals that were already queued when those answers were sent.
         self._queued_before = 0
@@ -117,9 +117,8 @@ class GroupCommit:
         self._is_waiting = False
         self._queued_at_wait_start = 0
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
-        # After a wait that gained nothing, waiting is suspended for 1, 3, 7, ... entries. That count includes the entry
-        # that waited in vain.
-        # The number of entries for which waiting was last suspended; 0 if the last wait was useful.
+        # The length of the latest backoff, in log entries. It grows to 1, 3, 7, ... with each useless wait, and a
+        # useful wait resets it to 0. The length includes the entry whose wait was useless.
         self._backoff = 0
         self._backoff_left = 0
 
@@ -200,11 +199,11 @@ class GroupCommit:
 
 
 class Pipeline:
-    """Lets the leader append while earlier entries wait for its followers, and notices when commits stall.
+    """Lets the leader append new entries before earlier entries are committed, and notices when commits stall.
 
-    Pipelined entries are spaced out in time. Otherwise a burst would reach the limit of entries in flight, and later
-    proposals would wait for a whole round trip. On a fast network, the previous entry usually commits before that delay
-    ends, so entries stay large.
+    The leader pauses briefly between such appends. Without the pause, a burst of proposals would reach the limit of
+    uncommitted entries, and later proposals would wait for a whole round trip. On a fast network, the previous entry
+    usually commits during the pause, so pipelining does not split the proposals into many small entries.
     """
 
     def __init__(self, monotonic: Callable[[], float], callback: Callable[[], None]) -> None:
@@ -222,8 +221,8 @@ class Pipeline:
         """Return whether the next entry has to wait behind ``in_flight`` uncommitted ones."""
         now_s = self._monotonic()
         self._blocked_since_s = min(self._blocked_since_s, now_s)
-        # Hold the entry back while the disk syncs or commits have stalled. During a stall, a new entry would advance
-        # the log's clock, and so expire leases that workers had no chance to renew.
+        # Delay the entry if a disk sync is running, or if commits have stalled. Workers cannot renew their leases
+        # during a stall, and a new entry would expire those leases by advancing the log time.
         if is_syncing or now_s - self._advanced_s > STALL_S / 2:
             return True
         left_s = self._appended_s + MAX_WAIT_S + in_flight * SPACING_S - now_s

@@ -41,7 +41,11 @@ class PeerHandler:
         return self.me._replace(log_end=end, max_log_format=self.max_format)
 
     def on_rejected(self, reason: str, *, is_rolled_back: bool) -> None:
-        """Stop the node, because a member has rejected it. If its directory is an old copy, mark that as unusable."""
+        """Stop this node, because a cluster member has rejected it.
+
+        ``is_rolled_back`` means that this node runs on an old copy of its data directory. The directory is then marked
+        as unusable.
+        """
         if self.engine is not None:
             if is_rolled_back:
                 self.mark_unusable(reason)

@@ -8,9 +8,11 @@ A group's key is its queue's name and its own name, joined by a space. Queue nam
 groups and queues never collide.
 
 ``State`` wakes the queues that wait for a token. ``handlers/group_rates`` wakes the throttled groups, and reevaluates a
-group when its rate has changed. One log entry handles only a limited number of queues and groups, so some may still be
-waiting although their token is due. A restore could not recompute which ones. Snapshots therefore store the buckets,
-``waiting``, ``throttled`` and ``rate_changed`` as they are.
+group when its rate has changed.
+
+Snapshots store the buckets, ``waiting``, ``throttled`` and ``rate_changed`` as they are. These tables cannot be
+recomputed on restore: one log entry wakes only a limited number of queues and groups, so some may still be waiting
+although their token is due.
 """
 
 from collections.abc import Iterator
@@ -63,8 +65,8 @@ class RateLimits:
     __slots__ = ("_buckets", "_by_prefix", "_large", "rate_changed", "throttled", "waiting")
 
     def __init__(self) -> None:
-        # Maps each group, and each empty queue, to the time at which its token bucket is full again. The bucket's
-        # state, ``empty_at_us``, is stored as the entry's extra number (``Deadlines.number_of``).
+        # The token buckets of groups and of empty queues. Each entry has two values: the time at which the bucket is
+        # full again, and the bucket's ``empty_at_us`` timestamp, which ``Deadlines.number_of`` returns.
         self._buckets = Deadlines()
         # Two indexes for choosing which bucket to evict: the entries of ``_buckets`` by prefix, and an ordered set of
         # the prefixes that have many buckets.

@@ -87,11 +87,13 @@ class Timers:
     def arrivals(self, now_ms: int, limit: int) -> Iterator[Task]:
         """Remove and yield up to ``limit`` tasks that are due at ``now_ms``, in arrival order.
 
-        Tasks beyond the limit stay due. A yielded task is still in its queue's waiting list, so that the caller can
-        save the unchanged queue for snapshots. The caller must follow three rules:
+        Tasks beyond the limit stay due. A task leaves its queue's waiting list only after the ``yield``. This lets the
+        caller first save the queue's old contents for a snapshot in progress.
+
+        The caller must follow three rules:
 
         - Make each yielded task ready, or pass it to ``add`` again.
-        - Remove no waiting task during the iteration, because that could change the yielded task's list position.
+        - Remove no waiting task during the iteration, because that could move the yielded task within the waiting list.
         - Exhaust the iterator. Otherwise tasks that have already left their bucket are lost.
         """
         self._current = now_ms >> BUCKET_SHIFT

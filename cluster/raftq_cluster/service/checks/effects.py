@@ -98,7 +98,7 @@ def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
 
 
 def _has_posts(modify: op.Modify) -> bool:
-    """Return whether a modification sends signals. A signal's receipt is stored like an idempotency key."""
+    """Return whether a modification sends signals, which can add records to the table of idempotency keys."""
     return bool(op.more_of(modify).posts)
 
 
@@ -182,7 +182,8 @@ EFFECTS: Final[dict[int, Effects]] = {
     ),
     op.CONFIGURE_GROUP: _OF_GROUP,
     op.PAUSE_GROUP: _OF_GROUP,
-    # ``FORGET`` needs no permission, because a token can delete only its own idempotency keys.
+    # ``FORGET`` deletes idempotency keys. It needs no permission, because it affects only the keys that belong to the
+    # client's own access token.
     op.FORGET: Effects(
         needs=lambda _forget, _: (),
         may_need=lambda _forget, _: 0,

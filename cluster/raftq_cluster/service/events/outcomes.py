@@ -11,7 +11,7 @@ from raftq_cluster.service.events.tally import QueueTally
 
 MINUTE_MS: Final = 60_000
 MINUTES: Final = 5
-# A queue is reported for expiring tasks only if at least this many have expired. One or two may be chance.
+# Report that a queue's tasks are expiring only after at least this many have expired. One or two may be chance.
 MIN_EXPIRED: Final = 3
 
 
@@ -33,8 +33,8 @@ class Outcomes:
     def __init__(self, ended_at: int) -> None:
         self.ended_at = ended_at
         self.tried_at = 0
-        # Counts for each of the latest minutes in which a task ended or expired. Idle minutes are skipped, so the list
-        # can span hours. That lets even an hourly job collect the ``MIN_EXPIRED`` expiries needed for a report.
+        # The recent numbers of ended and of expired tasks, one item per minute. Idle minutes get no item, so the list
+        # can span hours. That way, even an hourly job can reach ``MIN_EXPIRED`` expiries and be reported.
         self._minutes: list[_Minute] = []
 
     def add(self, at: int, tally: QueueTally) -> None:

@@ -106,7 +106,10 @@ def successor_of(task: wire.Task) -> str:
 
 
 def fork_refusal(task: wire.Task) -> str:
-    """Return why a workflow cannot be forked, or "" if it can. The caller must first rule out an existing fork."""
+    """Return why a workflow cannot be forked, or "" if it can.
+
+    The caller must first check that the workflow has not been forked already.
+    """
     if (incomplete := fork_of(task)) is not None:
         complete = command_line("raftq fork", incomplete.id)
         return f"{task.id} is an incomplete fork. To complete it: {complete}"
@@ -132,7 +135,7 @@ def fork_refusal(task: wire.Task) -> str:
 
 
 def standing_of(task: wire.Task) -> Standing:
-    """Return the condition of a workflow that is to be forked, which decides what the fork keeps of the journal."""
+    """Classify a workflow that is about to be forked. The result decides which parts of the journal the fork keeps."""
     if requeue_refusal(task):
         return "ended"
     return "incompatible" if task.reason_code == "incompatible" else "requeueable"
@@ -198,9 +201,10 @@ def would_time_out(entries: Sequence[JournalEntry], now_ms: int) -> bool:
 def is_interrupted(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a dead-lettered workflow was interrupted: its journal has steps, but records no failure.
 
-    Such a workflow should be requeued, so it is forked only if the caller names a step. A fork would lose the child
-    results and any cancellation that the workflow has not read yet. And if the code is still broken, the fork would
-    fail and undo the completed steps.
+    To fork such a workflow, the client must name a step explicitly. A requeue is usually better, for two reasons:
+
+    - A fork loses any child result or cancellation that the workflow has not read yet.
+    - If the code is still broken, the fork fails, and undoes the completed steps.
     """
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
@@ -223,14 +227,15 @@ def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs)
     ``fork_step`` selects that step. Raises the ``Refusal`` ``invalid`` if the fork is not possible.
     """
     if logs.inbox is None:
-        # Refuse a partly read journal, because the unread entries may record compensations.
+        # A missing inbox means that only part of the journal could be read. Refuse the fork, because the rest of the
+        # journal may say that steps were undone.
         raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
     origin = origin._replace(step=fork_step(old, logs.entries, origin.step, now_ms))
     unread = [signals.event_of(record) for record in logs.inbox.records if record.type == "signal"]
     time = logs.entries[-1].time if logs.entries else old.created
     entries = forks.with_inbox(logs.entries, unread, time)
-    # The fork's journal needs a unique seed. Derive it from the original's id and creation time, which is unique
-    # because a workflow is forked only once. The fork's own id would not do, because ids can be reused.
+    # The fork needs a unique random seed. The fork's id would not do, because ids can be reused. Use the original
+    # workflow's id and creation time instead. No other fork has this pair, because a workflow is forked only once.
     seed = run_of(old.id, old.created, 0) + "f"
     journal = forks.forked_journal(entries, origin, seed, id_)
     return Fork(origin, list(map(json.encode, journal)), logs.inbox.end)
@@ -239,11 +244,13 @@ def plan_fork(old: wire.Task, origin: ForkOf, id_: str, now_ms: int, logs: Logs)
 def succession(
     old: wire.Task, fork: Fork, id_: str, limits: Limits, now_ms: int
 ) -> wire.ModifyRequest:
-    """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` under the same key.
+    """Return the modification that permanently ends the workflow ``old``, and inserts its fork with the id ``id_``.
 
-    The modification fails if ``old`` has changed, so only one of several concurrent forks and requeues succeeds. If the
-    journal does not fit into this modification, the fork is marked as incomplete, and :func:`fork_parts` copies the
-    rest.
+    The fork inherits ``old.key``. The modification fails if ``old`` has changed, so if several forks or requeues race,
+    only one succeeds.
+
+    If the journal is too large for one modification, the fork is marked as incomplete, and :func:`fork_parts` copies
+    the rest.
     """
     header = fields_of(old.job_header or b"")
     function = work_queue_of(old.queue)
@@ -358,12 +365,12 @@ def requeue_refusal(task: wire.Task) -> str:
 
 
 def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> WorkflowReport:
-    """Return the document of a workflow, without its timeline."""
+    """Build the API's report on a workflow from the workflow's task. The report's timeline is not filled in."""
     header = _known_header(task)
     state = task.state
     assert state is not UNSET  # the task comes from a read, which always sets its state
-    # While a workflow runs, ``waits`` normally still describes what it waited for before it was claimed, so omit it. If
-    # ``waits`` lists running steps, the worker has updated it since.
+    # A running workflow's ``waits`` normally dates from before the current claim, so leave it out of the report. The
+    # exception is a ``waits`` that lists running steps, because the current worker has written that one.
     is_outdated = state == "running" and not (waits and waits.steps)
     return WorkflowReport(
         id=task.id,

@@ -56,9 +56,11 @@ class SyncPlan(NamedTuple):
 class Store:
     """A node's vote, log, snapshots and value files. Made by ``open``. Use it from one thread only.
 
-    Every append, truncation, reset and vote gets the next *write number*. Before the node acts on a write (acknowledges
-    an entry, sends a vote, counts itself), ``durable_number`` must reach the number of that write. A log index would
-    not do, because a truncation during the sync can put another entry at the same index.
+    To track which writes are on disk, every append, truncation, reset and vote gets the next *write number*. Log
+    indexes cannot serve this purpose, because a truncation during a sync can put another entry at the same index.
+
+    The node must not act on a write until ``durable_number`` has reached that write's number. Acting means
+    acknowledging an entry, sending a vote, or counting itself toward a majority.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Decide which nodes of other shards may be connected, also after the handshake.
+"""Decide which nodes of other shards may connect to this node, and keep checking the open connections.
 
-A connection between shards carries requests with all permissions, and can last for months. So it is closed when its
-peer is banned, and when the secret or the certificates that authenticated it are replaced.
+A check at the handshake is not enough, because a connection between shards has all permissions and can last for months.
+A connection is closed when its peer is banned, or when the secret or the certificates are replaced.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ class ShardGate:
     """Admits nodes of other shards. They forward requests and are not cluster members.
 
     Args:
-        trust: has the shards' own secret.
+        trust: how those nodes must authenticate. Connections between shards have a separate secret.
         serve: creates the protocol that takes over an accepted connection after the handshake.
         is_banned: whether any shard has banned a node id.
         credentials: returns a value that changes when the secret or the certificates do.
