@@ -39,8 +39,8 @@ class Slots:
     def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
         """Create a run for each claimed task, and start as many as there are free slots.
 
-        A run is not started if its task may have crashed earlier workers. Return these runs. The caller must run them
-        alone or release them.
+        Return the suspects: the runs whose tasks may have crashed earlier workers. Suspects are not started here. The
+        caller must either run each suspect alone, or release it.
         """
         self._shared = services.shared
         claimed_s = services.clock.monotonic()

@@ -47,10 +47,11 @@ from raftq.workflows.journal import NO_ROOM
 from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
-# The error of a step's attempt that will be retried is truncated to this length in the journal.
+# When a step fails and will be retried, the journal stores at most this many characters of the error.
 MAX_RETRY_ERROR_CHARS: Final = 300
 # In a cancelled workflow, ``emit`` stops a step by raising a ``Snooze`` with this delay. Normally the cancellation then
-# ends the step permanently. If the workflow's body shields the step, it runs again after this delay.
+# ends the step permanently. But if the workflow shields the step from cancellation, the step runs again after this
+# delay.
 CANCELLED_PAUSE: Final = "1m"
 
 
@@ -90,15 +91,18 @@ class CurrentStep:
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the step should stop, because it has timed out, or it or its workflow was cancelled."""
+        """Whether the step should stop. True after a timeout, and after the step or the workflow was cancelled."""
         return self._is_cancelled()
 
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the workflow's output, like :meth:`CurrentJob.emit`, and with the same errors.
 
-        All chunks are stored before the step's result, and a replay does not repeat them. A further attempt begins with
-        a ``retry`` event for this step. A child has a stream of its own, and a fork does not copy these chunks.
-        If the body does not get the step's result, a ``discard`` event follows.
+        All chunks are stored before the step's result. Replaying the workflow does not emit them again.
+
+        If the step is retried, the stream gets a ``retry`` event before the new attempt's chunks. If the workflow
+        function never receives the step's result, the stream gets a ``discard`` event.
+
+        A child workflow has its own stream. Forking a workflow does not copy the chunks.
 
         Raises:
             Snooze: the workflow was cancelled, which ``emit`` notices within a second. This ends the step. A step with
@@ -123,7 +127,7 @@ def current_step() -> CurrentStep:
 
 
 class StepEnvironment(NamedTuple):
-    """What all attempts during one claim of a workflow share."""
+    """The objects that are shared by all step attempts during one claim of a workflow."""
 
     function: JobDefinition
     middlewares: Sequence[Middleware]
@@ -255,9 +259,11 @@ class Attempt:
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
         if shared := self._environment.services.shared:
             shared.add_steps(-1)
-        # Break the reference cycle through the task's context, so that the step's values are freed at once.
+        # Free the step's values at once by breaking a reference cycle: this attempt refers to its asyncio task, whose
+        # context variables refer back to this attempt.
         self._work = self._encoded = None
-        # ``_run`` catches every exception, so its task is cancelled only if it never started.
+        # The asyncio task ``work`` ends as cancelled only if it never started. Once started, it catches the step's
+        # CancelledError, and returns an event.
         is_unstarted = work.cancelled()
         self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
         # Drop the command, so that its result can be freed. This attempt itself may stay in memory for long: timers and
@@ -335,8 +341,8 @@ class Attempt:
 
         The result's validators may need the context that the middlewares have set up.
 
-        An encoding error is saved, and raised only after the middlewares have exited. Otherwise a middleware might roll
-        back the step's work, which is the job of the step's undo.
+        An encoding error is saved, and raised only after the middlewares have exited. Otherwise a middleware might see
+        the error and roll back the step's work. Only the step's undo function should reverse that work.
         """
         if not (self._is_undoing or isawaitable(result)):
             try:
@@ -518,7 +524,7 @@ class Attempt:
         return wire.Failed(self._command.number, store_error(error), was_undone=was_undone)
 
     def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
-        # Skip the log if the attempt has already ended. It was then abandoned as stuck, which logged its failure.
+        # An attempt that was abandoned as stuck has already ended and logged its failure. Do not log a second time.
         if self._on_end is not None:
             task = self._environment.context.task
             command = self._command

@@ -1,8 +1,8 @@
 """Yield the records of an export from the state machine, and check that none is missing.
 
-The records are those of a snapshot. The digest in an export file covers only the records in the file, so it cannot show
-that one is missing. Therefore this module counts them, and raises at the end if the state had other counts. The file
-then gets no end record, and ``raftq import`` refuses it.
+An export has the same records as a snapshot. The file's digest cannot reveal a missing record, because it covers only
+the records that were written. So this module counts the exported records, and raises an error at the end if the totals
+differ from the sizes of the state's tables. The file then lacks its end marker, and ``raftq import`` refuses it.
 """
 
 from collections import Counter
@@ -35,14 +35,15 @@ class _Counts(NamedTuple):
 
 
 def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Record], None, None]:
-    """Yield the records of the current state, each in a list of its own. Close the generator if you stop early.
+    """Yield the records of the current state, in short lists. Close the generator if you stop early.
 
-    With ``prefix``, yield only the records of that prefix, which must be fenced (closed to clients for a move between
-    shards).
+    If ``prefix`` is given, yield only the records under that name prefix, to move them to another shard. The prefix
+    must already be closed to clients.
 
     Raises:
-        BackendError: ``unavailable``: the state cannot be exported right now, or (after the last record) records are
-            missing. ``change_refused``: the prefix cannot be separated from the others.
+        BackendError: ``unavailable``: the state cannot be exported right now. Also raised at the end of the export if
+            records are missing.
+        BackendError: ``change_refused``: the prefix's data cannot be separated from the rest of the state.
     """
     refuse_while_importing(machine)
     # The state machine spreads two kinds of work over several log entries: unblocking dependents, and applying new

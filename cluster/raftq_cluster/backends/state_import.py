@@ -36,7 +36,7 @@ _RETRYABLE_CODES: Final = frozenset({UNAVAILABLE, UNKNOWN})
 LoadRecords: TypeAlias = Callable[
     [Iterable[Sequence[Record]]], AsyncGenerator[Sequence[Record], None]
 ]
-"""Yields the records of a snapshot with all their values in memory."""
+"""A function that yields the given snapshot records, after loading any of their values that are not in memory."""
 
 
 def refuse_while_importing(machine: Machine) -> None:
@@ -97,7 +97,10 @@ async def abandon(submit: Submit) -> None:
 
 
 async def export_digest(get_machine: Callable[[], Machine], load: LoadRecords = in_memory) -> str:
-    """Return the state's digest, computed in slices. Start over if a snapshot replaces the machine meanwhile."""
+    """Return the state's digest, pausing regularly so that the event loop is not blocked.
+
+    Start over if the node replaces its state machine from a snapshot meanwhile.
+    """
     while True:
         machine = get_machine()
         digest = ExportDigest()

@@ -16,7 +16,7 @@ RETRIED: Final = 5  # an attempt has failed, and there will be another one
 FAILED: Final = 6  # the task was moved to another queue with an error
 # The client that held the task deleted it, or moved it to another queue without an error.
 DONE: Final = 7
-MOVED: Final = 8  # a move to another queue that is neither ``FAILED`` nor ``DONE``
+MOVED: Final = 8  # any other move of the task to another queue
 RELEASED: Final = 9  # the task was released or unblocked, without counting an attempt
 CHANGED: Final = 10  # any other change within a queue
 DELETED: Final = 11  # the task was deleted, but not by its holder
@@ -26,8 +26,8 @@ PAUSED: Final = 14
 RESUMED: Final = 15
 
 MAX_ERROR_CHARS: Final = 200  # an event keeps at most this much of an error's first line
-# The prefix that marks an id in ``ApplyResult.logged`` as a progress update. It cannot collide with a task id, because
-# ids contain no spaces.
+# When a job's progress changes, its id is added to ``ApplyResult.logged`` with this prefix. The prefixed id cannot be
+# mistaken for a task id, because task ids contain no spaces.
 NEW_PROGRESS: Final = " progress "
 
 # An ``Event`` as a plain tuple. The fields after ``by`` may be omitted.

@@ -50,5 +50,5 @@ class Limits:
 
     @property
     def database_limit_bytes(self) -> int:
-        """``max_database_bytes``, or a size that no store reaches if there is no limit."""
+        """The same as ``max_database_bytes``, except that "no limit" is ``sys.maxsize`` instead of 0."""
         return self.max_database_bytes or sys.maxsize

@@ -3,13 +3,13 @@
 Every request about a held task must name the task's current version, and increments that version. So a task can be in
 only one request at a time. There are four kinds of requests:
 
-- A *renewal* starts once half of any lease has passed. It includes all leases of which a third has passed.
+- A *renewal* starts once any lease has used half of its time. It includes all leases that have used at least a third.
 - A *write* stores a value or job header that the running handler has set, or the count ``expired_leases``.
 - A *fallback* is a renewal by another thread while the event loop is blocked (:mod:`raftq.worker.leases.blocked_loop`).
 - The *commit* first *pins* the lease: it waits for the other requests to end, and keeps new ones from starting.
 
 There is one exception. A fallback may overlap with a request of the event loop, because the blocked loop cannot finish
-that request. Both may then get a new version, and the higher version counts.
+that request. Both requests may then return a new version, and the worker keeps the higher one.
 
 For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
@@ -19,9 +19,9 @@ A large commit or write can take longer than a lease, and its leases cannot be r
 worker sends one such request at a time, and extends its leases first (``upload``). Requests that wait for their turn
 keep normal leases, which expire soon after a crash.
 
-A handler continues after ``Context.change_value``, and its latest value is written at most once in ``WRITE_S``. The
-write loop batches the values of several tasks into one request (``ValueWrites``), and records the new versions as after
-a renewal.
+``Context.change_value`` does not wait for the value to be stored. A background loop writes each task's latest value, at
+most once every ``WRITE_S`` seconds. The loop batches the values of several tasks into one request (``ValueWrites``),
+and records the tasks' new versions.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ from raftq.worker.stats import WorkerStats
 
 T = TypeVar("T")
 
-# A renewal request also includes each other lease of which at least this fraction has passed.
+# Renewals are batched. When one lease is due, all leases that have used this fraction of their time are renewed too.
 RENEW_EARLIEST: Final = 1 / 3
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
 MAX_BATCH: Final = 1_000  # a node's limit on the tasks in one renewal
@@ -134,19 +134,21 @@ class Lease:
         self.held_since = now
         self.expires_at = now + self.granted_s
 
-        # The next three flags show which request is using the task's version. While one is set, the event loop starts
-        # no regular renewal or write. A large upload still renews the leases that it needs.
+        # The next three flags show which kind of request is in progress for the task. Each request changes the task's
+        # version, so the event loop starts no other renewal or write while a flag is set. The exception is
+        # ``LeaseRenewer.upload``, which renews the lease before it sends a large request.
         self.is_pinned = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease
         self.is_commit_repeatable = False
         """Whether the fallback thread may renew the lease during a commit.
 
-        Such a renewal can make the commit fail on an outdated version, so the lease's holder must then send it again.
+        Such a renewal changes the task's version, which can make the commit fail. Code that sets this flag must be
+        prepared to send the commit again.
         """
 
-        # ``ValueWrites`` records here what it has sent, and when, so that nothing is sent twice. ``written`` is the
-        # handler's last value and job header that the node has stored or refused.
+        # These fields record the last write of the handler's data, so that nothing is sent twice. ``written`` holds the
+        # value and the job header. Data that the node has refused for good also counts as written.
         self.written = UNCHANGED
         self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
@@ -227,12 +229,13 @@ class LeaseRenewer:
         self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
         self._watched: set[str] = set()  # the ids of the tasks that ``watch`` polls
-        # This event is set whenever a renewal or a write ends, to wake the ``pin`` calls that wait for that.
+        # This event is set whenever a renewal or a write ends. The method ``pin`` waits on it.
         self._request_done = asyncio.Event()
         # Large requests ("uploads") are sent one at a time. This future completes when the last in line has ended.
         self._last_upload: asyncio.Future[None] | None = None
 
-        # When the fallback thread, which renews leases while the event loop is blocked, began its latest renewal.
+        # The start time of the fallback thread's latest renewal. That thread renews leases while the event loop is
+        # blocked.
         self._fallback_began_s = 0.0
         self._lock = os_threads.new_lock()
         """Prevents races between the event loop and the fallback thread, which renews leases if the loop is blocked.
@@ -256,8 +259,8 @@ class LeaseRenewer:
     def hold(self, task: Task, claimed_s: float | None = None) -> Lease:
         """Start renewing the lease of a task. ``claimed_s`` is the monotonic time of its claim, by default now."""
         now = self._clock.monotonic() if claimed_s is None else claimed_s
-        # If this worker still runs an earlier claim of the task, stop that run. The node might accept the earlier run's
-        # commit, because after a restore from a backup, both claims can have the same version.
+        # If this worker still runs an earlier claim of the task, stop that run. The node would normally refuse that
+        # run's commit as outdated. But after a restore from a backup, both claims can have the same version.
         if (earlier := self._leases.get(task.id)) is not None and not earlier.is_pinned:
             self._mark_lost(earlier, "reclaimed")
         lease = Lease(task, now, self._wake_for_value)
@@ -281,7 +284,7 @@ class LeaseRenewer:
             return not (lease.is_in_request or lease.is_in_fallback)
 
     async def pin(self, lease: Lease) -> None:
-        """Pause the renewals of a task, and wait for a renewal in progress, so that its version stays the same."""
+        """Keep a task's version from changing: pause its renewals, and wait for any renewal or write in progress."""
         with self._lock:
             lease.is_pinned = True
         while lease.is_in_request or lease.is_in_fallback:
@@ -334,9 +337,10 @@ class LeaseRenewer:
         job_header: dict[str, Any],
         commit: Callable[[Change], Awaitable[Exception | None]],
     ) -> bool:
-        """Store a job's header in the same transaction as a request of the caller.
+        """Store a job's header as part of a request that the caller sends, so that both are applied atomically.
 
-        ``commit(change)`` must send that request with the header's change added, and return the error or None.
+        The callback ``commit`` receives the change that stores the header. It must add this change to its request, send
+        the request, and return the error or None.
 
         Return whether the request was applied. After a failure, the background write loop stores the header later.
         """
@@ -531,7 +535,7 @@ class LeaseRenewer:
             self._watched &= self._leases.keys()
 
     async def _renew(self, batch: list[Lease], extra_s: float = 0.0) -> None:
-        """Renew leases. A lease is lost if the token has no permission to claim from its task's current queue."""
+        """Renew leases. A lease is lost if the worker lacks the permission to claim from the task's current queue."""
         tasks = [lease.task for lease in batch]
         lease_s = min(self._lease_s + extra_s, MAX_LEASE_MS / 1_000)
 
@@ -595,9 +599,10 @@ class LeaseRenewer:
                 self._loop.call_soon_threadsafe(self._write_alarm.set)
 
     def _wake_for_idle(self, leases: Iterable[Lease]) -> None:
-        """Wake the write loop, and if needed the renewal loop, because these leases are no longer in use.
+        """Wake the write loop, and if needed the renewal loop, because these leases have become idle.
 
-        Without this call, the loops might wake too late. They ignore leases in use when they compute how long to sleep.
+        When the loops compute how long to sleep, they ignore leases that have a request in progress. So without this
+        call, the loops might wake too late for these leases.
         """
         self._write_alarm.set()
         for lease in leases:
@@ -674,9 +679,11 @@ class LeaseRenewer:
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
         """Retry a request until it succeeds. Return the response and the earliest time it may have been applied.
 
-        Only a missing permission ends the retries: it raises PermissionDenied. A request with an unknown token is
-        retried, because the token may just be being rotated. Meanwhile the handlers keep running, and ``pin`` waits. If
-        another worker has claimed a task by then, the response says so.
+        Only a missing permission ends the retries, by raising PermissionDenied. Even an unknown access token leads to a
+        retry, because a token rotation may be in progress.
+
+        During the retries, the handlers keep running, and calls of ``pin`` wait. If another worker claims one of the
+        tasks meanwhile, the final response shows that.
         """
         # The idempotency key. Once an attempt has an unknown outcome, all further attempts reuse that attempt's key.
         key = ""
@@ -696,7 +703,7 @@ class LeaseRenewer:
                 await self._clock.sleep(RETRY.delay_s(tries))
                 tries += 1
                 if not key:
-                    # No attempt so far can have been applied, so the earliest possible time is now.
+                    # All attempts so far have definitely failed, so the request cannot take effect before now.
                     began_s = self._clock.monotonic()
 
     def _mark_lost(self, lease: Lease, reason: str) -> None:
@@ -714,7 +721,7 @@ class LeaseRenewer:
             lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
-        """Store the renewed ``task`` and its new expiry time in the lease, unless the lease is already as recent."""
+        """Store the renewed ``task`` and its new expiry time in the lease, if the task's version has increased."""
         if task.version > lease.task.version:
             lease.task = msgspec.structs.replace(task, claimed_at=lease.context.task.modified)
             lease.expires_at = began_s + _remaining_s(task)

@@ -18,8 +18,8 @@ from raftq_cluster.config.settings import without_password
 # for a standby that is down.
 STATEMENT_S: Final = 7.0
 # The server's statement timeout, as a fraction of ``STATEMENT_S``. The server needs its own timeout, because a blocked
-# server process does not notice that the node has closed the socket. Each retry would then leave a process behind. The
-# server's timeout never cancels a commit that waits for a standby.
+# server process does not notice that the node has closed the socket. Without that timeout, each retry would leave a
+# blocked process behind. Note that the server does not apply the timeout to a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
 # After finding a usable server, wait this long for the other addresses, because one of them may have a newer log.
 WAIT_S: Final = 5.0
@@ -306,7 +306,7 @@ def _options(database: Database) -> dict[str, Any]:
 
 
 class Session:
-    """A connection that asyncio tasks use one at a time. ``open_connection`` opens it on demand, also after a close."""
+    """A connection that asyncio tasks use one at a time. It is opened on first use, and reopened if it was closed."""
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]]) -> None:
         self._open_connection = open_connection

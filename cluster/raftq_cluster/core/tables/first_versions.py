@@ -1,7 +1,7 @@
-"""Remember where the versions of a task must start if its id was used before.
+"""Choose the starting version of a new task, so that a reused id never repeats a version.
 
-A slow worker may still hold an old task while another task with the same id exists. So the new task starts above all
-versions of the old one, and an id with a version always means the same task.
+A slow worker may still hold a deleted task when a new task with the same id is inserted. The new task therefore starts
+at a higher version than the old task ever had. This way, an id and a version together always identify one task.
 
 To limit the memory, ids are hashed to slots, and all ids in a slot share one starting version. So a task with a
 completely new id can also start above version 0.
@@ -17,7 +17,7 @@ SLOTS: Final = 4_096
 
 
 class FirstVersions:
-    """Maps the hash slot of an id to the version at which the next task with that id starts."""
+    """A table of starting versions for new tasks. Task ids are hashed to slots, and each slot holds one version."""
 
     __slots__ = ("_versions",)
 
@@ -25,7 +25,10 @@ class FirstVersions:
         self._versions = [0] * SLOTS
 
     def of(self, id_: str) -> int:
-        """Return the version at which a new task with this id starts: above all deleted tasks in the id's hash slot."""
+        """Return the starting version for a new task with this id.
+
+        It is higher than the last version of every deleted task whose id hashes to the same slot.
+        """
         return self._versions[crc32(id_.encode()) & (SLOTS - 1)]
 
     def end(self, id_: str, version: int) -> None:

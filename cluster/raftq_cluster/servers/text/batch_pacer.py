@@ -7,8 +7,9 @@ effects:
 
 - The next batch is smaller, and is queued round-robin with the slow requests of all clients
   (``service.quotas.slow_requests``).
-- The connection is throttled until all its requests are answered. It keeps fewer requests in flight, and counts as a
-  slow request of its tenant, the name of its client's token.
+- The connection is throttled until all its requests are answered, so it keeps fewer requests in flight. Meanwhile, the
+  round-robin queue counts the connection as one slow request of the client's tenant. (A tenant is identified by the
+  name of the client's token.)
 """
 
 from raftq_cluster.servers.text.limits import (

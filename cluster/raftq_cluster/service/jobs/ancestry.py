@@ -18,11 +18,11 @@ MAX_DEPTH: Final = 100
 
 
 class Ancestry:
-    """The unfinished ancestors of one page of tasks.
+    """The unfinished ancestors (parent, grandparent and so on) of some tasks.
 
-    Two sets of ids cover both the page's tasks and their ancestors:
+    ``read`` also collects two sets of ids from those tasks and their ancestors:
 
-    - ``shielded``: the children that are shielded from cancellation.
+    - ``shielded``: the child tasks that are protected from their parent's cancellation.
     - ``cancelling``: the workflows that are being cancelled.
     """
 
@@ -34,7 +34,8 @@ class Ancestry:
     async def read(self, reader: ServiceApi, tasks: Sequence[wire.Task]) -> None:
         """Read the ancestors of ``tasks``, one generation at a time.
 
-        If a given task has a parent, the task itself is read again, because the listing has omitted its header.
+        Each given task that has a parent is also read again. Its headers say whether it is shielded from cancellation,
+        and the tasks are passed in without their headers.
         """
         self._tasks = {
             task.id: task for task in tasks if task.kind == "workflow" and not task.parent

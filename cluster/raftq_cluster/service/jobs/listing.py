@@ -1,8 +1,10 @@
-"""List and count jobs by function and state, from the tasks and the counts of their queues.
+"""List and count jobs by function and state.
 
-A listing scans one queue after another, in one or more passes over the queues. Its cursor has the form
-``TIME:PASS:POSITION:QUEUE``. The last three fields say where the next page begins. ``TIME`` keeps the time filter of
-the first page: ``before`` for a cancel or requeue, and ``since`` for a list.
+A listing scans the tasks of one queue after another. It may make several passes over the queues, each for a set of job
+states. Its cursor has the form ``TIME:PASS:POSITION:QUEUE``. The last three fields say where the next page begins.
+
+``TIME`` is the first page's time filter, which all later pages reuse. That filter is ``since`` when jobs are listed,
+and ``before`` when they are cancelled or requeued.
 
 Every page looks up the queues again, because queues can appear and disappear.
 """
@@ -37,12 +39,12 @@ MAX_QUEUES: Final = 100_000  # the most queues that a path may select
 MAX_PAGES: Final = 20  # the most pages of tasks that one request reads
 # Once the values in a reply reach this size, no further page of tasks is read.
 _ENOUGH_BYTES: Final = 2**20
-# The ``limit`` of the ``failures`` request with which a listing finds the queues that have failed tasks.
+# To find the queues that have failed tasks, a listing sends a ``failures`` request with this limit.
 _MAX_FAILURES: Final = 1_000
 
 ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running", "suspended")
 _ALL_STATES: Final[States] = (*ACTIVE, "failed", "finished", "cancelled")
-# Maps a job's state to the corresponding state filter of the verb ``tasks``.
+# Maps a job's state to the corresponding state filter of a ``tasks`` request.
 _TASK_STATES: Final[dict[str, wire.TaskState]] = {
     "waiting": "ready",
     "scheduled": "scheduled",
@@ -191,9 +193,9 @@ class Listing:
             name = self._selection.queue
             path = self._selection.path or (UNSET if name and "*" in name else name)
             request = FailuresRequest(path=path, limit=_MAX_FAILURES)
-            # Read with unrestricted permissions, because a client whose permissions come from a policy agent cannot run
-            # this query. Nothing leaks, because the result is only used to choose among queues that the client may
-            # read.
+            # Run this query with permission to read every queue. The client's own permissions would not allow the query
+            # if they come from an external authorization service (a policy agent). Nothing leaks: the result is only
+            # used to choose among the queues that the client may read.
             reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
             _, reply = await self._call(reader, "failures", request)
             with_failures = {failure.queue for failure in reply.failures}

@@ -38,7 +38,8 @@ class StoredSchedule(
     See ``ScheduleInfo`` for the fields. The group, the priority and the error are fields of the task itself.
 
     Decoding fails on an unknown field, because this node would lose that field when it wrote the schedule back.
-    Decoding also validates the fields that are copied to runs, because an imported backup can contain any value.
+    Decoding also validates the fields that are copied into the scheduled jobs, because a schedule from an imported
+    backup can contain invalid values.
     """
 
     queue: str
@@ -77,8 +78,9 @@ class StoredSchedule(
     def _moved_previous_ms(self) -> int:
         """Return the previous run's time, corrected for this node's time zone data; -1 if no correction is needed.
 
-        The node that computed that time may have had different data. The same local time can then be a later instant on
-        this node. Without the correction, this node would take that instant for a new run.
+        This keeps a run from being repeated when nodes have different time zone data. For example, another node started
+        the 09:00 run at 07:00 UTC, but this node's data puts 09:00 at 08:00 UTC. Without the correction, this node
+        would start the same run again at 08:00 UTC.
         """
         if self.previous_due is None:
             return -1
@@ -87,7 +89,10 @@ class StoredSchedule(
         return self.previous_due + shift_ms if shift_ms and has_fixed_times(times) else -1
 
     def with_due(self, due: int | None) -> Self:
-        """Return a copy whose next run is at ``due``, with this node's UTC offset for it. None means no next run."""
+        """Return a copy whose next run is at ``due``. None means no next run.
+
+        The copy also stores the time zone's UTC offset at that time, as this node computes it.
+        """
         offset_ms = 0 if due is None else utc_offset_ms(_parsed(_times_of(self)), due)
         return replace(self, due=due, due_offset_ms=offset_ms)
 
@@ -145,24 +150,25 @@ class StoredSchedule(
         if stored.due is None:
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
-            # If the clock was once set ahead, ``stored.due`` is too late. So recompute the next run even though the
-            # timing is unchanged, and take the earlier time. For the same reason, ignore a previous run that lies in
-            # the future.
+            # The timing is unchanged, but ``stored.due`` may be too late if it was computed while the clock was wrongly
+            # set ahead. So recompute the next run, and take the earlier of the two times. Such a clock can also leave a
+            # previous run that lies in the future. Ignore that run.
             previous_ms = stored.previous_due or -1
             next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
             return min(stored.due, next_ms or stored.due)
         has_same_jitter = self.jitter_ms == stored.jitter_ms
         before_plan_ms = stored.due - stored.jitter_ms - 1
         if (self.start or 0) <= stored.due <= min(now_ms, now_ms if self.end is None else self.end):
-            # A run of the old schedule is due now, so normally keep it. The exception is if the new schedule has the
-            # same run with a different jitter (random delay). Keeping the old time could then enqueue that run twice.
+            # A run of the old schedule is due now, so normally keep its time. But the new schedule may plan the same
+            # run with a different jitter (random delay). In that case, drop the old time. Otherwise the run could be
+            # enqueued twice: once with the old delay, and once with the new delay.
             planned_ms = replace(self, jitter_ms=0).next_ms(before_plan_ms)
             if has_same_jitter or planned_ms is None or planned_ms > now_ms:
                 return stored.due
         if has_same_jitter:
             return self.next_ms(min(now_ms, stored.due - 1))
-        # The jitter has changed. Choose the next run by its time without jitter, so that the change neither skips that
-        # run nor repeats the previous one.
+        # The jitter has changed, which shifts every run. To avoid skipping or repeating a run, search by the planned
+        # times, which do not include the jitter.
         return self.next_ms(min(now_ms, before_plan_ms), min(now_ms, before_plan_ms))
 
 

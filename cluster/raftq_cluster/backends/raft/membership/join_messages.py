@@ -38,7 +38,10 @@ class JoinRequest(_Message, frozen=True, tag="enter"):
 
 
 class AdmitNotice(_Message, frozen=True, tag="admit"):
-    """Tells a waiting node that it is now a member. The sender is the member that an operator asked to add the node."""
+    """Tells a waiting node that it is now a member.
+
+    When an operator asks a member to add a node, that member sends this notice.
+    """
 
     cluster_id: str
     members: bytes  # the member list, encoded

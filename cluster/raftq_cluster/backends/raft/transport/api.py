@@ -46,7 +46,7 @@ class PeerError(Exception):
 
 
 class NodeRejectedError(PeerError):
-    """A peer rejects this node, which must shut down, for example because it cannot read the log."""
+    """This node must shut down because a peer has rejected it, for example as too old to read the cluster's log."""
 
 
 class RolledBackError(NodeRejectedError):
@@ -143,7 +143,10 @@ class Network(Protocol):
         ...
 
     def is_banned(self, node_id: str) -> bool:
-        """Return whether any shard has reported a ban of this node. Always False without shards."""
+        """Return whether any shard has reported that the node ``node_id`` is banned from joining.
+
+        Always False if the cluster is not sharded.
+        """
         ...
 
     def is_up(self, peer: str) -> bool:

@@ -57,7 +57,7 @@ class ValueReader(ValueSource):
         self._in_thread = in_thread
         self._fetch = fetch
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        # A reference from the last failed read, which ``tick`` retries.
+        # If a read fails for lack of file descriptors, this holds its first reference, so that ``tick`` can try again.
         self._unread: Sequence[Reference] = ()
         self._ticks = 0
         self._is_retrying = False
@@ -130,7 +130,7 @@ class ValueReader(ValueSource):
         return loaded
 
     async def _read_files(self, references: Sequence[Reference]) -> list[bytes | StorageError]:
-        """Read values from their files in a thread. Return [] if the process stays out of file descriptors."""
+        """Read values from their files in a thread. Return [] if every try fails for lack of file descriptors."""
         wanted = [stored for _, stored in references]
         for _ in range(DESCRIPTOR_TRIES if wanted else 0):
             try:
@@ -171,8 +171,8 @@ class ValueReader(ValueSource):
         """Forget damaged values that no task has any more, and retry failed reads. Called once a second."""
         self._ticks += 1
         self.forget_unused()
-        # While reads keep failing for lack of file descriptors, the node refuses clients. Refused clients cause no
-        # reads, so the node must retry the read itself.
+        # Retry the last failed read, to find out whether file descriptors are available again. No client would trigger
+        # such a read, because the node refuses clients while its reads keep failing.
         if self.failure.message and not self._tasks:
             self.spawn(self._read_files(self._unread))
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
