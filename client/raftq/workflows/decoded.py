@@ -22,13 +22,14 @@ from raftq.jobs.serialization.hints import hint_of
 from raftq.wire.journal.entries import Done, Event
 from raftq.workflows.values import to_raw
 
-# The size limit for the validated values and the events of one journal entry together. A validated value above this
-# size gets an entry of its own.
+# Validated values are added to a journal entry only up to this total size, which includes the entry's events. A single
+# value that is larger gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 600 * 1024
 # Validation adds defaults and metadata to a value, so a validated value may exceed ``max_value_bytes`` by this much.
 _MARGIN_BYTES: Final = 256 * 1024
 
-# Validated values as JSON. The key is the event that a value belongs to (its "owner"), and the value's path in it.
+# Maps ``(owner, path)`` to a validated value as JSON. ``owner`` names the journal event that contains the value, and
+# ``path`` locates the value within that event.
 _Items = dict[tuple[str, str], Raw]
 
 

@@ -104,7 +104,7 @@ NO_LIMIT: Final = NodeLimit(sys.maxsize, "")
 
 
 class Load(NamedTuple):
-    """How full the state is. Reading it costs almost nothing."""
+    """The store's usage of memory and disk. These figures are very cheap to read."""
 
     tasks: int
     value_bytes: int  # total size of values and error texts
@@ -118,8 +118,8 @@ class Load(NamedTuple):
     value_file_bytes: int = 0
     # The size of the idempotency records of each access token. Operators' tokens are left out.
     key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})
-    # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. A commit needs the
-    # leader and a majority of the voters, so this is the figure of the fullest of those members.
+    # The disk space left for new tasks, after subtracting ``min_disk_free_bytes``; may be negative. It is the lowest
+    # value among the members that a commit needs: the leader and a majority of the voters (see ``raft.disk_space``).
     disk_room: NodeLimit = NO_LIMIT
     # The lowest memory limit (``max_stored_bytes``) among the other nodes. Raft learners do not count.
     max_memory: NodeLimit = NO_LIMIT
@@ -132,7 +132,7 @@ class Load(NamedTuple):
 
     @property
     def logical_bytes(self) -> int:
-        """The size of the store, as the state machine compares it with storage limits; see ``core.handlers.growth``."""
+        """The total size that the state machine checks against storage limits; see ``core.handlers.growth``."""
         return self.value_bytes + self.tasks * TASK_BYTES
 
     @property
@@ -186,7 +186,7 @@ class MemberStatus(NamedTuple):
     # all members.
     leader: str = ""  # the id of the leader according to this member; "" if it knows none
     unreachable: Sequence[str] = ()  # the nodes from which this member gets no status reports
-    warnings: Sequence[str] = ()  # human-readable problems of that node
+    warnings: Sequence[str] = ()  # human-readable problems of this member
     # True if this node cannot reach the member directly, but gets its status reports through another member.
     is_relayed: bool = False
     # The member's memory use for tasks, and the size of its value files (see ``Load``); None if unknown.
@@ -200,7 +200,7 @@ class MemberStatus(NamedTuple):
     has_lost_commits: bool = False
     # True if the member's hash of the applied entries differs from this node's, and both nodes are still running.
     has_diverged: bool = False
-    # Why the member cannot serve requests, once that has lasted for some seconds. Otherwise "".
+    # Why the member cannot serve requests; "" if it can serve, or during the first few seconds of an outage.
     outage: str = ""
 
 
@@ -215,8 +215,7 @@ class Capacity(NamedTuple):
     max_key_bytes: int = sys.maxsize
     database_bytes: int = 0
     max_database_bytes: int = sys.maxsize
-    # The member whose disk limits new tasks. A commit needs the leader and a majority of the voters, so this is the
-    # fullest of those members.
+    # The member whose free disk space limits how many new tasks are accepted; see ``Load.disk_room``.
     disk_node: str = ""
 
 
@@ -252,7 +251,8 @@ class Status:
     repaired_values: int = 0  # damaged values that this node has replaced since it started
     # True if a port of this node uses over half of its connection limit. ``Service.cluster`` sets this field.
     is_crowded: bool = False
-    # The log time since which this node has served without an outage, or None during one; set by ``Service.cluster``.
+    # The log time since which this node has served without interruption; None during an outage. ``Service.cluster``
+    # sets this field.
     serving_since_ms: int | None = None
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
@@ -301,7 +301,7 @@ class InsertValidator(Protocol):
 
 # The values of ``MemberDigest.state``.
 SAME: Final = "same"
-# The member's digest differs from that of the majority. If no digest has a majority, it differs from the leader's.
+# The member's digest differs from the majority's digest, or from the leader's digest if there is no majority.
 DIFFERENT: Final = "different"
 PENDING: Final = "pending"  # the member is still computing its digest
 SILENT: Final = "silent"  # the member is unreachable
@@ -453,19 +453,22 @@ class EventListener(Protocol):
         ...
 
     def record_history(self, index: int, now_ms: int, events: Sequence[HistoryEvent]) -> None:
-        """Called after :meth:`applied` with the entry's events for the job history, if it has any."""
+        """Called after :meth:`applied`, if the log entry has produced events for the job history."""
         ...
 
     async def flush_history(self) -> None:
         """Write out the buffered job history. Must return within seconds.
 
-        Called before a Raft snapshot takes effect. A restart does not replay the entries before the snapshot, so their
-        unwritten history would be lost.
+        Called before a Raft snapshot takes effect. A restart does not replay the log entries that the snapshot covers,
+        so it could not rebuild any history of those entries that was still in the buffer.
         """
         ...
 
     def logged(self, now_ms: int, ids: Sequence[str]) -> None:
-        """Called after an entry has appended to task logs or written docs. ``ids`` is ``ApplyResult.logged``."""
+        """Called after an entry has appended to a task's logs, written a doc, or changed a job's progress.
+
+        ``ids`` identifies these tasks, docs and jobs. See ``ApplyResult.logged`` for the format.
+        """
         ...
 
 
@@ -508,8 +511,9 @@ class Backend(Protocol):
     def wait(self, number: int, claim: Claim) -> None:
         """Register a waiting claim, so that the backend can add it to a log entry that inserts a matching task.
 
-        The claim is then unregistered, and the ``on_handoff`` listener gets its outcome. This is only an optimization,
-        which a backend may skip. ``number`` identifies the claim and is greater than 0.
+        If the backend does so, it unregisters the claim and passes the outcome to the ``on_handoff`` listener. A
+        backend may also ignore this call, which is only an optimization. ``number`` identifies the claim and is greater
+        than 0.
         """
         ...
 
@@ -544,14 +548,14 @@ class Backend(Protocol):
         ...
 
     def prefixes(self) -> tuple[PrefixRow, ...]:
-        """Return the prefixes that are moving or have moved between shards, according to this node's state.
+        """Return the queue name prefixes that are moving or have moved between shards, as far as this node knows.
 
         The result is the same object until the prefixes change.
         """
         ...
 
     def find_task(self, id_: str) -> tuple[str, str] | None:
-        """Return a task's queue and claimant, or None if it does not exist, in this node's possibly stale state."""
+        """Return a task's queue and claimant, or None if there is no such task. This local read may be stale."""
         ...
 
     def next_due_ms(self) -> int | None:
@@ -590,11 +594,11 @@ class Backend(Protocol):
         ...
 
     def growth(self, operation: Operation) -> Growth:
-        """Return what a ``Modify`` or ``ClaimDocs`` would add to the store, in this node's possibly stale state."""
+        """Return what a ``Modify`` or ``ClaimDocs`` would add to the store. This local read may be stale."""
         ...
 
     def load(self) -> Load:
-        """Return how full the state is."""
+        """Return the store's current usage of memory and disk."""
         ...
 
     def advertise(
@@ -619,9 +623,11 @@ class Backend(Protocol):
     async def verify(self, entry: int) -> Verification:
         """Make every node compute a digest of its whole state at the same log entry, and compare the digests.
 
-        With ``entry`` 0, log a new entry to start a verification. Otherwise return the progress of the verification at
-        that entry. The call waits about a second for missing digests; call again if some are still pending. A node
-        whose state differs stops itself.
+        To start a verification, pass 0 as ``entry``. This appends a new log entry. To get the progress of a
+        verification, pass the ``Verification.entry`` that an earlier call returned.
+
+        The call waits about a second for missing digests; call again if some are still pending. A node whose state
+        differs stops itself.
 
         Raises:
             BackendError: ``unavailable``, or ``outcome_unknown`` if the entry may have been logged; start again.
@@ -639,7 +645,7 @@ class Backend(Protocol):
 
         Raises:
             BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from
-                the others.
+                the other prefixes, for example because one of its tasks depends on a task outside the prefix.
         """
         ...
 

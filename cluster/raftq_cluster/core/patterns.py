@@ -3,9 +3,11 @@
 from collections.abc import Iterable
 from typing import Final
 
-# The namespace of the docs that tell all nodes to delete records from the job history. Clients cannot access it,
-# because its name contains a space. An import never deletes these docs: the history survives the import, and a node
-# that is down may not have applied the deletions yet.
+# Each doc in this namespace tells all nodes to delete some records from the job history. Clients cannot access the
+# namespace, because its name contains a space.
+#
+# An import keeps the job history, so it must keep these docs too. A node that is down may still have to carry out the
+# deletions.
 DELETIONS_NAMESPACE: Final = "history deletions"
 
 

@@ -7,9 +7,11 @@ from raftq_cluster.core.permissions import Grants
 
 
 class Queues(NamedTuple):
-    """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
+    """Statistics of queues, sorted by name. Result: ``list[QueueStats]``.
 
-    Result: ``list[QueueStats]``. Only queues with tasks are listed, and an internal queue only if it is in ``names``.
+    A queue matches if its name starts with one of ``prefixes`` or is in ``names``. If both are empty, all queues match.
+    Queues without tasks are left out. Internal queues are listed only if they are in ``names``.
+
     Rows are built in batches of 1,000 (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
@@ -64,7 +66,8 @@ class Tasks(NamedTuple):
     - ``ids`` selects these tasks, in this order. ``queue`` may then be "" for any queue.
     - ``claimant`` selects the tasks that this client holds under a live lease.
     - ``state`` filters as in ``Task.is_in_state``.
-    - ``key`` selects the tasks that use this key of ``queue`` (``TaskKeys.uses``), even if they have left that queue.
+    - ``key`` selects the tasks that are registered under this key in ``queue``, even if they have since moved to
+      another queue. See ``TaskKeys.uses``.
     - ``schedule`` selects the tasks that the schedule with this key has created in ``queue``, oldest first. If
       ``queue`` is "", it selects the tasks of all schedules.
 
@@ -87,11 +90,15 @@ MAX_PAGE_BYTES: Final = 2**20
 
 
 class Logs(NamedTuple):
-    """The records of a task's journal, inbox and stream from the given positions on, and its status.
+    """Read a task's status, and one page from each of its three logs: journal, inbox and stream.
 
-    If a position is None, no records of that log are returned. A position outside the log is clamped to its start or
-    end. Each page has at most ``max_bytes``, unless its first chunk alone is larger. A chunk has less than 4 KiB plus
-    one record. Result: ``LogsRead``, or None if there is no such task.
+    The fields ``journal``, ``inbox`` and ``stream`` give the position at which each page starts. None skips the records
+    of that log. A position outside the log is clamped to the log's start or end.
+
+    A page consists of chunks of records. A chunk is smaller than 4 KiB plus one record. A page has at most
+    ``max_bytes``, unless its first chunk alone is larger.
+
+    Result: ``LogsRead``, or None if there is no such task.
     """
 
     id: str
@@ -120,9 +127,11 @@ class Workflows(NamedTuple):
 
     ``before`` is the page's cursor. A workflow is listed only if its ``(created, id)`` is less than that cursor.
 
-    An empty filter matches all workflows. ``state`` is a ``JobState``. The filter ``status_part`` matches a workflow
-    whose status contains these bytes. That filter searches only the workflows that may be waiting for a signal, and it
-    skips ready workflows.
+    An empty filter matches all workflows.
+
+    - ``state`` selects the workflows in this ``JobState``.
+    - ``status_part`` selects the workflows whose status contains these bytes. It searches only workflows that may be
+      waiting for a signal, and never matches a ready workflow.
 
     Result: ``list[tuple[TaskRow, StatusRow]]``, up to ``limit`` tasks with their statuses, the newest first. The list
     ends early once its values and statuses total ``max_bytes``. Values above ``max_value_bytes`` may stay on disk, and
@@ -144,7 +153,8 @@ class Workflows(NamedTuple):
 class Groups(NamedTuple):
     """Statistics of a queue's groups. Result: ``list[GroupStats]``.
 
-    If ``group`` is set, only that group is returned. Otherwise the ``limit`` groups with the most ready tasks are.
+    If ``group`` is set, the result has only that group. Otherwise it has the ``limit`` groups with the most ready
+    tasks.
     """
 
     queue: str
@@ -194,11 +204,14 @@ class QueueSettings(NamedTuple):
 
 
 class Time(NamedTuple):
-    """The time of the log, in ms. Result: ``int``."""
+    """The current time in ms, on the clock that timestamps the log entries. Result: ``int``."""
 
 
 class DryRun(NamedTuple):
-    """The outcome that a modification would have now, with the permissions in its header. Result: ``Outcome``."""
+    """Preview the outcome of ``modify`` without applying it. Result: ``Outcome``.
+
+    The preview uses the permissions in ``modify.header``.
+    """
 
     modify: Modify
 
@@ -224,11 +237,11 @@ class Failures(NamedTuple):
 class OneFailure(NamedTuple):
     """The details of one error in a queue.
 
-    ``error`` is the text to look for. If no error equals it, the most frequent error that contains it is chosen.
-    ``queue`` is the queue in which the tasks failed or in which they are now.
+    ``error`` is the text to look for. An exact match is preferred. Otherwise the query picks the most frequent error
+    that contains the text. ``queue`` is the queue in which the tasks failed or in which they are now.
 
-    Result: ``Failure | None``. It lists more task ids than a result of :class:`Failures`, including a sample of tasks
-    of all ages.
+    Result: ``Failure | None``. The result has more task ids than a result of :class:`Failures`. It also fills in
+    ``Failure.sample``, which covers old tasks as well as new ones.
     """
 
     queue: str
@@ -247,8 +260,8 @@ class Collectable(NamedTuple):
     The name of a queue or namespace can contain an expiry time, ``gc=TIME``. Its contents are due after that time; see
     ``raftq.wire.names``.
 
-    ``query_number`` counts the caller's queries. If there are very many names, each query examines only a slice of
-    them, and this number selects the slice. Result: :class:`Collectables`.
+    If there are very many names, each query examines only a slice of them. The caller increments ``query_number`` with
+    each query to get the next slice. Result: :class:`Collectables`.
     """
 
     limit: int
@@ -268,7 +281,10 @@ class Collectables(NamedTuple):
 
 
 class DueSchedules(NamedTuple):
-    """Up to 1,000 queues with a claimable schedule. Result: ``tuple[str, ...]``, or None if there are no schedules."""
+    """The names of up to 1,000 queues in which a schedule is due and can be claimed.
+
+    Result: ``tuple[str, ...]``, or None if there are no schedules at all.
+    """
 
 
 class Digest(NamedTuple):
@@ -278,7 +294,7 @@ class Digest(NamedTuple):
 class DeadChildren(NamedTuple):
     """The dead-lettered tasks for which a workflow waits.
 
-    Result: ``dict[str, list[TaskRow]]``, the tasks without their values, by the queue of their parent.
+    Result: ``dict[str, list[TaskRow]]``. The key is the queue of the waiting workflow. The rows omit the tasks' values.
     """
 
 

@@ -1,8 +1,9 @@
 """Limit the connections to one port, for the HTTP and the text server.
 
-If the node has a tokens file, a connection is unauthenticated until its client has sent a valid token. From then on it
-counts against the quota of that token, its tenant. When the limit is reached, an unauthenticated connection is closed
-to free a slot, so that clients without a token cannot lock others out.
+If the node has a tokens file, a connection is unauthenticated until its client has sent a valid token. From then on the
+connection counts against that token's quota. The token's name is called the connection's *tenant*. When the port's
+limit is reached, an unauthenticated connection is closed to free a slot, so that clients without a token cannot lock
+others out.
 
 A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own. While the
 node cannot serve, the sweep also closes connections, so that clients reconnect to another node. A load balancer does

@@ -21,9 +21,9 @@ class FunctionStopped(BaseException):
 class InterruptibleCall:
     """One call of a function, made with ``run``. Another thread can stop it with ``interrupt``.
 
-    At most one exception is sent. ``interrupt`` holds the lock ``_gate`` while it sends the exception, and ``run``
-    acquires that lock permanently when the function has ended. From then on, the exception either has been raised, is
-    pending, or will never be sent.
+    ``interrupt`` sends at most one exception to the function's thread. The lock ``_gate`` keeps that exception from
+    hitting code that runs after the call. ``interrupt`` sends only while it holds the lock. When the function has
+    ended, ``run`` takes the lock and never releases it. ``run`` then discards the exception if it is still pending.
     """
 
     __slots__ = ("_gate", "_reason", "_thread", "was_caught")
@@ -74,7 +74,7 @@ class InterruptibleCall:
             return
         self._reason = reason
         if self._thread and self._gate.acquire(blocking=False):
-            # Assume that the function catches the exception. ``run`` resets the flag if the exception reaches it.
+            # Assume for now that the function will catch the exception. If it does not, ``run`` resets ``was_caught``.
             self.was_caught = _raise_in_thread(self._thread, FunctionStopped)
             self._gate.release()
 
@@ -85,10 +85,11 @@ def call_directly(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
 
 
 def _discard_pending(thread: int) -> None:
-    """Discard a pending exception of this thread, by replacing it with a new one that arrives within this ``try``.
+    """Discard an exception that was sent to this thread but has not been raised yet.
 
-    The C API can also clear a pending exception, with NULL. But CPython 3.11 then keeps looking for the exception, and
-    hangs in the next traced function.
+    Sending a new exception replaces the pending one, so send one and catch it at once. Passing NULL to
+    ``PyThreadState_SetAsyncExc`` would also clear the pending exception. But CPython 3.11 then keeps looking for the
+    exception, and hangs in the next traced function.
     """
     try:  # noqa: SIM105 - the exception could be raised inside ``suppress``
         _raise_in_thread(thread, FunctionStopped)

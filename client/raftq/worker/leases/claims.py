@@ -14,9 +14,8 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
-# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. It must
-# be above 0, so that the client withdraws the claim if the call is cancelled. The client does that only for claims that
-# wait.
+# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. Do not
+# set it to 0: when a call is cancelled, the client withdraws the claim only if the claim has a wait time.
 RETRY_WAIT_S: Final = 0.1
 READY_WAIT_S: Final = 0.001
 
@@ -24,14 +23,15 @@ READY_WAIT_S: Final = 0.001
 class _Claim(NamedTuple):
     queues: Sequence[str]
     limit: int
-    # If this claim was sent and its outcome is unknown, the idempotency key for its retry. Otherwise empty.
+    # The idempotency key with which to retry this claim. It is set only after an attempt whose outcome is unknown.
     key: str = ""
 
 
 class Claims:
     """Sends claim requests, one after another.
 
-    Each waits up to ``wait_s`` for tasks. From ``batch_queues``, whole batches are claimed instead of single tasks.
+    Each request waits up to ``wait_s`` for tasks. ``batch_queues`` names the queues from which whole batches are
+    claimed instead of single tasks.
     """
 
     def __init__(
@@ -48,11 +48,11 @@ class Claims:
     ) -> list[Task]:
         """Claim up to ``limit`` tasks. If the last claim's outcome is unknown, retry that one instead.
 
-        The optional argument ``ready`` is a subset of the queues. If it is given, claim only from that subset, with a
-        minimal wait.
+        That retry is abandoned if this call is cancelled, or if ``queues`` no longer includes all queues of the earlier
+        claim.
 
-        The retry is abandoned if this call is cancelled, or if a queue of the earlier claim is missing from ``queues``.
-        A call with no queues only checks that the cluster responds, and sleeps.
+        If ``ready`` is given, a new claim asks only for that subset of ``queues``, with a minimal wait. If ``queues``
+        is empty, the call only checks that the cluster responds, and sleeps.
 
         Raises:
             RaftqError: the claim has failed. The caller backs off before it calls again.

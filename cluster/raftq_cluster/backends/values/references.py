@@ -26,7 +26,7 @@ _new: Final = tuple.__new__
 
 
 def in_result(result: Any) -> list[Reference]:
-    """Return, in order, the references to values on disk in all task and chunk rows that are nested in ``result``."""
+    """Return all references to values on disk, in order. Searches the task rows and chunk rows nested in ``result``."""
     found: list[Reference] = []
     _collect((result,), found)
     return found
@@ -45,7 +45,10 @@ def _collect(items: Iterable[Any], found: list[Reference]) -> None:
 
 
 def replace_in_result(result: Any, replace: Replace) -> Any:
-    """Copy a result of nested tuples and lists, applying ``replace`` to each reference in its task and chunk rows."""
+    """Return a copy of ``result`` in which ``replace`` has been applied to each reference to a value on disk.
+
+    The references are in task rows and chunk rows, which may be nested in tuples and lists.
+    """
     kind = type(result)
     if kind is TaskRow:
         return _new(TaskRow, _replaced(result, replace))
@@ -63,8 +66,8 @@ def in_records(records: Iterable[Record]) -> list[Reference]:
     found: list[Reference] = []
     for record in records:
         if record[0] in TASK_KINDS:
-            # Most tasks have no value on disk, so test for that inline to avoid the slower call of
-            # ``references_of_task`` (``scripts/bench restart``).
+            # Most tasks have no value on disk. This inline check skips them faster than ``references_of_task`` would
+            # (benchmark: ``scripts/bench restart``).
             row = record[-1]
             has_optional = len(row) > OPTIONAL_POSITION
             if type(row[_VALUE]) is Stored or (has_optional and Stored in map(type, row[-1])):
@@ -87,7 +90,7 @@ def replace_in_records(records: Iterable[Record], replace: Replace) -> list[Reco
 
 
 def _replaced_chunk(chunk: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
-    """Replace the value of a ``ChunkRow`` or a ``CHUNK`` record, which is its last item."""
+    """Apply ``replace`` to a chunk's value if it is on disk. ``chunk`` is a ``ChunkRow`` or a ``CHUNK`` record."""
     return (*chunk[:-1], replace(chunk[-1])) if type(chunk[-1]) is Stored else chunk
 
 

@@ -1,9 +1,9 @@
 """Calculate a digest of the whole state. It is equal on all machines that have applied the same entries.
 
-The digest is the sum, modulo 2**128, of the BLAKE2b hashes of all snapshot records. A sum does not depend on the order
-of the records, which suits queues and waiting tasks, whose order is not part of the state. Where order is part of the
-state (ready tasks, idempotency keys), the position is hashed with the record. ``canonical_bytes`` encodes the records,
-and produces the same bytes in all versions of Python.
+The digest is the sum, modulo 2**128, of the BLAKE2b hashes of all snapshot records. A sum ignores the order of the
+records. That is intended, because equal states may list their queues and waiting tasks in different orders. The order
+of ready tasks and of idempotency keys does matter, so these records are hashed together with their position.
+``canonical_bytes`` encodes the records, and produces the same bytes in all versions of Python.
 
 Because the records come from a snapshot, entries can be applied while the digest is calculated. Only the ``GRACE``
 record (the leases' grace period after an outage) is left out. Each new leader changes that record, so including it
@@ -19,7 +19,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.stored_value import UnloadedValueError
 
 _BYTES: Final = 16
-# One step hashes at most this many records and bytes, which takes one to two milliseconds.
+# One step of ``IncrementalDigest`` ends when it reaches either of these limits. It takes one to two milliseconds.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 
@@ -107,7 +107,7 @@ class IncrementalDigest:
         self._snapshot.close()
 
     def _advance(self, record: Record) -> None:
-        """Update the position counters and the current doc set, which ``_hashed_form`` adds to the records."""
+        """Track where in the snapshot ``record`` is, so that ``_hashed_form`` can include its position in the hash."""
         kind = record[0]
         if kind == snapshot.QUEUE:
             self._ready_count = 0
@@ -122,8 +122,10 @@ class IncrementalDigest:
     def _hashed_form(self, record: Record) -> Record:
         """Return the tuple to hash for a record.
 
-        The sum of hashes ignores order. So where order matters, the tuple includes the record's position or its doc
-        set. The head record loses the fields that are not part of the state.
+        The digest is a sum of hashes, so it ignores the order of the records. Where that order has a meaning, the tuple
+        must include it. So ready tasks and idempotency keys get their position, and docs get the name of their doc set.
+
+        The snapshot's head record is hashed without the fields that are not part of the state.
 
         Changing these forms requires a new log format, because nodes compare their digests.
         """

@@ -1,17 +1,19 @@
 """A token bucket that limits how many tasks a queue with a ``rate`` hands out.
 
-Each claimed task uses one token, and tokens are generated at even intervals. The bucket's state is one timestamp,
-``empty_at_us``, in µs since the epoch: all tokens that were generated up to that time are used. So refilling takes no
-work, and a changed rate continues from the same timestamp.
+Each claimed task uses one token, and tokens are generated at even intervals. The bucket stores no token count, only the
+timestamp ``empty_at_us`` (µs since the epoch). All tokens generated up to that time are used up. The number of
+available tokens is calculated from the time that has passed since then, so nothing has to refill the bucket. If the
+rate changes, the timestamp is kept.
 """
 
 from typing import Final, NamedTuple
 
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _SECOND_MS: Final = 1_000
-# A high rate could cause many log entries that only advance the time. To avoid that, wake-up times are rounded up to
-# multiples of this many ms. The times are not rounded if ``burst`` is set, because a small bucket would overflow and
-# lose tokens during the extra wait.
+# The times at which waiting claims are woken are rounded up to multiples of this many ms. Otherwise, at a high rate,
+# waking them for every token could cause many log entries that only advance the time.
+#
+# There is no rounding if ``burst`` is set, because a small bucket would overflow and lose tokens during the extra wait.
 WAKE_MS: Final = 10
 
 
@@ -31,17 +33,18 @@ class Rate(NamedTuple):
         return min((now_ms * 1_000 - empty_at_us) // self.spacing_us, self.capacity)
 
     def is_bottleneck(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether the rate limit is what holds tasks back, judged by the bucket being at most half full.
+        """Return whether the rate limit is holding tasks back.
 
-        For an odd capacity, the half is rounded up.
+        This is assumed if the bucket holds at most half of its capacity, rounded up.
         """
         return (now_ms * 1_000 - empty_at_us) // self.spacing_us <= (self.capacity + 1) // 2
 
     def is_underused(self, empty_at_us: int, now_ms: int) -> bool:
-        """Return whether the bucket is more than half full, and more than 1.1 tokens have accrued.
+        """Return whether tokens are going unused, which is assumed if the bucket is more than half full.
 
-        The second condition is for buckets with a capacity of 1. A claim always comes a little after its token is
-        generated, so such a bucket is briefly full even if every token gets used.
+        That test alone would be wrong for a capacity of 1. Such a bucket is briefly full even if every token gets used,
+        because a claim always comes a little after the token is generated. So there is a second condition: more than
+        ``1.1 * spacing_us`` must have passed since ``empty_at_us``.
         """
         return 10 * (now_ms * 1_000 - empty_at_us) > max(5 * self.capacity, 11) * self.spacing_us
 

@@ -25,7 +25,7 @@ from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
 _ITEM_BYTES: Final = 40  # estimated memory of one value in a column
-_FAILED_BYTES: Final = 200  # estimated memory of one failed part of a refusal
+_FAILED_BYTES: Final = 200  # estimated memory of one item of ``Refused.failed``
 _NO_VALUE: Final = (b"",)
 # To save memory, a stored outcome has this placeholder instead of each task's error text. When the request is retried,
 # ``handlers/idempotency`` replaces the placeholder with the real text, taken from the request or from the task.
@@ -60,8 +60,8 @@ CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
 REPLAYED_CLAIM: Final = 9
-# Kind -> the outcome's class and the shape of the rows in each of its fields. Never reassign a kind, because snapshots
-# and exports contain it.
+# Maps each kind to ``(outcome class, row shapes)``, with one shape for each field that holds rows. Never change the
+# meaning of a kind, because these numbers are stored in snapshots and exports.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
     MODIFIED: (outcomes.Modified, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS, _POSTED)),
@@ -95,8 +95,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
     if kind == REFUSED:
         return _pack_refusal(outcome)
 
-    # Each field of the remaining outcomes is a list of rows. The only field of ``Settled`` is a single row, so treat
-    # that outcome itself as a list of one row.
+    # The loop below expects each field of the outcome to be a list of rows. ``Settled`` is different: it is a tuple
+    # that holds a single row. So use that whole tuple as one list of rows.
     row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
     size_bytes = 0
     fields: list[Fields] = []

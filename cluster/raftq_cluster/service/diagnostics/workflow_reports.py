@@ -18,14 +18,14 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workflows.actions import Call
 from raftq_cluster.service.workflows.status import CANCELLING, with_child
 
-# When workflows are listed, at most this many children of each are examined. The number is within
-# ``MAX_QUICK_READ_IDS``, so that reading them is not throttled as a slow query.
+# A listing of workflows examines at most this many children per workflow. Do not exceed ``MAX_QUICK_READ_IDS``, or the
+# query that reads the children is throttled as a slow query.
 LISTED_CHILDREN: Final = 16
 WORKFLOWS_PER_SLOT: Final = 20
 
 
 async def explain_cancellations(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """Extend the status of each workflow that is being cancelled with the reason why no worker has claimed it yet."""
+    """For each workflow that is being cancelled, explain in its status why no worker has claimed it yet."""
     ready = [
         workflow
         for workflow in reply.workflows
@@ -49,7 +49,10 @@ async def _ask(call: Call, service: ServiceApi, id_: str) -> Reason:
 
 
 async def explain_children(call: Call, service: ServiceApi, reply: WorkflowsReply) -> None:
-    """Explain why the awaited children of each workflow are not running, in the workflow's status and timeline."""
+    """Find out why the children that each workflow awaits are not running.
+
+    The reasons are added to the workflow's status and timeline in ``reply``.
+    """
     waiting = [
         (workflow, workflow.waits.children)
         for workflow in reply.workflows

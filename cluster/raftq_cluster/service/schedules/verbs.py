@@ -1,8 +1,10 @@
-"""Carry out the verbs that read, set, pause, resume, trigger and delete schedules.
+"""Handle the requests that read, set, pause, resume, trigger and delete schedules.
 
-Each request first checks the client's permissions, and then acts with the node's own permissions. It reads the task
-that stores the schedule, and writes it back if its version is unchanged. After a conflict, it starts over. A request
-can change a schedule even while the scheduler has claimed it, and a run that is due is not lost by that.
+Each handler first checks the client's permissions, and then acts with the node's own permissions.
+
+A schedule is stored in a task. To change the schedule, a handler reads that task, and writes it back on the condition
+that the task's version is unchanged. After a conflict, the handler starts over. This works even while the scheduler has
+claimed the task, and does not lose a run that is due.
 """
 
 from collections.abc import Awaitable, Callable
@@ -90,9 +92,11 @@ class _Access:
         self.task = next(iter(reply.tasks), None)
         now_ms = (await self._client.read(Time(), stale=True)).value
         modified = self.task.modified if self.task else 0
-        # The schedule may be stored on another shard, whose clock is ahead. So use the later of this node's time and
-        # the task's modification time. The exception is a modification time far in the future in a cluster without
-        # shards. Such a time must have been imported from a cluster with a wrong clock, so ignore it.
+        # Normally, use the later of this node's time and the task's modification time, because the schedule may be
+        # stored on another shard whose clock is ahead.
+        #
+        # Without shards, a modification time far in the future has another cause: the task was imported from a cluster
+        # with a wrong clock. Ignore such a time.
         is_imported = not self._client.shards and modified > now_ms + _MAX_SKEW_MS
         self.now_ms = now_ms if is_imported else max(now_ms, modified)
 
@@ -120,8 +124,9 @@ class _Access:
 
         Return None if nothing was applied.
 
-        If ``plan`` raises a refusal or has nothing to change, that outcome is still recorded under the idempotency key,
-        with :meth:`_probe`. Otherwise a late retry could take effect, and undo a newer request.
+        If ``plan`` raises a refusal or has nothing to change, that outcome is still recorded under the request's
+        idempotency key (see :meth:`_probe`). Otherwise a late retry would be treated as a new request. For example, a
+        retried pause could undo a resume that came in between.
         """
         request = self._request
         assert isinstance(request, api.ScheduleRequest)
@@ -162,10 +167,10 @@ class _Access:
         return checked(outcome, self.index, Modified)
 
     def _probe(self, id_: str) -> wire.ModifyRequest:
-        """Return a modification that always fails, which only records an outcome under an idempotency key.
+        """Return a modification that fails on purpose, so that an outcome is stored under the idempotency key.
 
-        Unlike ``rules.probe``, it depends on a doc instead of a task. The doc's namespace routes the modification to
-        the shard that has the schedule.
+        The modification requires an impossible version of a doc. ``rules.probe`` does the same with a task. A doc is
+        used here because its namespace routes the modification to the shard that stores the schedule.
         """
         doc = wire.DocDepend(namespace=self.queue, id=id_, version=rules.IMPOSSIBLE_VERSION)
         return wire.ModifyRequest(doc_depends=[doc])
@@ -189,8 +194,8 @@ async def set_schedule(
     if client.shards and prefix_of(request.queue) != prefix_of(access.queue):
         detail = f"with shards, a scheduled function needs an app: write /APP{request.queue}"
         raise Refusal("invalid", detail, field="queue")
-    # Queue behind other slow requests, because evaluating a cron expression that rarely matches blocks the event loop
-    # for milliseconds.
+    # Take turns with other slow requests. Finding the next due time can block the event loop for milliseconds if the
+    # cron expression rarely matches.
     await client.wait_for_slot()
     wanted = planned = _requested(request, client.tenant.removeprefix(UNLIMITED))
 

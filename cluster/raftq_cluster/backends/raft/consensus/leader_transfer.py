@@ -23,8 +23,8 @@ MAX_TRANSFEREE_LAG: Final = 256
 class LeaderTransfer:
     """Runs one leadership transfer at a time.
 
-    ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent. ``wake`` schedules a round of
-    the engine, which calls ``advance``.
+    The callback ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent. The callback
+    ``wake`` asks the Raft engine to run soon. The engine then calls ``advance``.
     """
 
     def __init__(
@@ -47,9 +47,10 @@ class LeaderTransfer:
     def begin_to_best(
         self, is_eligible: Callable[[str], bool] = always_eligible, max_lag: float = inf
     ) -> str:
-        """Begin a leadership transfer to the best voter that lags by at most ``max_lag`` entries.
+        """Begin a leadership transfer to the voter that ``Consensus.best_transferee`` chooses.
 
-        Returns the voter's id. Returns "" if no transfer was begun, as when ``is_eligible`` rejects the voter.
+        Only voters that lag by at most ``max_lag`` entries are considered. Return the id of the chosen voter. Return ""
+        if no transfer was begun, for example because ``is_eligible`` rejects that voter.
         """
         if self.transferee or not self._consensus.is_leader:
             return ""

@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
 
 class JoinHandler:
-    """Handles identify and join requests on a node that is already a member."""
+    """Answers ``IdentifyRequest`` and ``JoinRequest`` messages. It runs on a node that is already a member."""
 
     def __init__(
         self, identity: data_dir.NodeIdentity, engine: Engine, membership: MembershipChanges
@@ -42,7 +42,7 @@ class JoinHandler:
             return encode(self._describe_node())
         if isinstance(request, JoinRequest):
             return encode(await self._join(requester, request))
-        # Refuse the notice, because only a node that has no cluster yet can be admitted to one.
+        # An ``AdmitNotice`` tells a node that it was added to a cluster. Refuse it: this node already has a cluster.
         assert isinstance(request, AdmitNotice)
         return encode(
             JoinRefused(

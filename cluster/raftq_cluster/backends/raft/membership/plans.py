@@ -21,8 +21,8 @@ class Standalone(NamedTuple):
 class InitialCluster(NamedTuple):
     """Form a cluster of the nodes in ``addresses`` (id -> ``HOST:PORT``). All must be started with the same list.
 
-    If ``join`` has addresses, a node joins through them when its configured id is not in the list, or when the cluster
-    already exists without it.
+    ``join`` optionally lists addresses through which to join an existing cluster instead. A node uses them if its
+    configured id is not in ``addresses``, or if the cluster has already formed without this node.
     """
 
     addresses: Mapping[str, str]
@@ -53,8 +53,8 @@ def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str)
     (``peer``). The last is ``generated_id``.
 
     Raises:
-        StartError: ``--initial-cluster`` does not list this node. That is allowed only if the node has both a
-            configured id and ``--join``.
+        StartError: ``--initial-cluster`` does not list this node. A node that has both a configured id and ``--join``
+            does not need to be listed.
     """
     if not isinstance(plan, InitialCluster):
         return configured_id or generated_id
@@ -80,8 +80,9 @@ def check_plan(plan: Plan, node_id: str, members: Members) -> None:
     Without this check, the node would ignore ``--join`` or ``--initial-cluster`` and serve alone, while the operator
     believes that it has joined the other nodes.
 
-    The check passes if both flags are given, so that all nodes can share one command line, as on Kubernetes. If this
-    node is the last one left, for example after ``force-new-cluster``, the others start empty and join it.
+    The check passes if both flags are given, so that all nodes can share one command line, as on Kubernetes. With such
+    a command line, this node may rightly be the only member, for example after ``force-new-cluster``. The other nodes
+    then start without data and join this node.
     """
     if any(member.id != node_id for member in members):
         return

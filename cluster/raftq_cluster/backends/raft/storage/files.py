@@ -232,8 +232,10 @@ class _Directory:
 class DiskFiles:
     """The operating system's file system.
 
-    A directory stays open after its first sync. Otherwise running out of file descriptors would make a later sync fail,
-    which stops the node. So a directory must not be removed and created again.
+    A directory is kept open after its first sync. Opening it for each sync could fail for lack of file descriptors, and
+    a failed sync stops the node.
+
+    Do not remove a directory and create it again: later syncs would still go to the old directory.
     """
 
     def __init__(self) -> None:
@@ -302,8 +304,8 @@ class DiskFiles:
             stats = os.statvfs(path)
         except OSError as error:
             raise storage_error(error, path, "asking for free space") from error
-        # Report a full disk if inodes are running out. Skip the test on file systems without an inode limit, which
-        # report a total of 0, or -1 free (CephFS).
+        # Report a full disk if inodes are running out. Skip the test on file systems without an inode limit. They
+        # report 0 total inodes or, in the case of CephFS, -1 free inodes.
         if stats.f_files and 0 <= stats.f_favail < MIN_FREE_FILES:
             return 0
         return stats.f_bavail * stats.f_frsize
