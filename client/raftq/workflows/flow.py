@@ -279,7 +279,7 @@ class BaseFlow:
     def is_long(self) -> bool:
         """Return whether the journal has reached 500 entries or 16 MiB.
 
-        If it has, call :meth:`restart`, because the whole journal is replayed each time the workflow wakes up.
+        If it has, call :meth:`restart`, because a worker that has not cached the workflow replays the whole journal.
         """
         machine = self._machine
         return machine.entry_count >= LONG_ENTRIES or machine.payload_bytes >= LONG_BYTES
