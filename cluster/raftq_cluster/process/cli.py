@@ -131,10 +131,6 @@ def config_group() -> None:
 def config_show(ctx: click.Context, /, **options: Any) -> None:
     """Print all settings in the format of raftq.toml, and where each value comes from."""
     loaded = fit_to_memory(load_settings(_merge_flags(ctx, options)))
-    if dsn := loaded.settings.postgres_dsn:
-        from raftq_cluster.backends.postgres.connections import parse_dsn  # noqa: PLC0415 - optional dependency
-
-        parse_dsn(dsn)  # only a valid one can be masked
     lines = [
         (f"{option.key} = {_format_setting(option.name, loaded.settings)}", option.name)
         for option in OPTIONS.values()
@@ -153,6 +149,12 @@ def _merge_flags(ctx: click.Context, options: Mapping[str, Any]) -> dict[str, An
 
 def _format_setting(name: str, settings: Settings) -> str:
     value = OPTIONS[name].format_value(getattr(settings, name))
+    if name == "postgres_dsn" and value:
+        try:
+            from raftq_cluster.backends.postgres.connections import parse_dsn  # noqa: PLC0415 - optional dependency
+        except ImportError:
+            return _toml_value("***")
+        parse_dsn(value)  # the password can be found only in a valid connection string
     return _toml_value(without_password(value) if name in SENSITIVE_SETTINGS else value)
 
 

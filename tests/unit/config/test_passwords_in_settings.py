@@ -1,5 +1,9 @@
 """No output shows the password in a setting of a node, a command or a client, even if the setting is malformed."""
 
+import socket
+import sys
+from unittest.mock import Mock
+
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -7,7 +11,7 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 from tests.support.client.raftq_command import Opened, invoke
 
-from raftq import AsyncClient, InvalidRequest
+from raftq import App, AsyncClient, InvalidRequest
 from raftq.adapters.celery.layout import without_secret
 from raftq.testing import MemoryQueue
 from raftq.transport.credentials import Credentials, secret_of
@@ -27,8 +31,20 @@ MALFORMED = [
     "SCHEME://u:s3cret",
     "SCHEME:/u:s3cret@h",
     "SCHEME://u:s3cret/x@h",
-    "SCHEME://u:x@s3cret/x@h",
 ]
+AMBIGUOUS = "SCHEME://u:x@s3cret/x@h"  # "s3cret" is either the host or a part of the password
+
+
+@pytest.fixture
+def no_dns(monkeypatch):
+    monkeypatch.setattr(
+        socket, "getaddrinfo", Mock(side_effect=socket.gaierror(-2, "unknown name"))
+    )
+
+
+def run_import(command, source):
+    arguments = [source if word == "URL" else word for word in command.split()]
+    return invoke(Opened(MemoryQueue()), "import", *arguments)
 
 
 def output_of_raftqd(*arguments):
@@ -47,12 +63,33 @@ def test_raftqd_does_not_quote_malformed_dsn(command, value):
 @pytest.mark.parametrize(
     ("flag", "scheme"), [("--authorize", "opa:http"), ("--sqs-origin", "http")]
 )
-@pytest.mark.parametrize("value", [*MALFORMED, "SCHEME://u:s3cret@h", "SCHEME://u@x:s3cret@h"])
+@pytest.mark.parametrize(
+    "value", [*MALFORMED, AMBIGUOUS, "SCHEME://u:s3cret@h", "SCHEME://u@x:s3cret@h"]
+)
 def test_config_show_hides_password_in_url(flag, scheme, value):
     url = value.replace("SCHEME", scheme)
     output = output_of_raftqd("config", "show", "--tokens", "tokens.toml", flag, url)
     assert PASSWORD not in output
     assert flag.removeprefix("--") in output
+
+
+@pytest.mark.usefixtures("no_dns")
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("pg init", "cannot connect"), ("config show --backend postgres", "u:***@h")],
+)
+@pytest.mark.parametrize("value", [AMBIGUOUS, "SCHEME://u:x@%2Fs3cret/x@h"])
+def test_raftqd_accepts_ambiguous_dsn_without_quoting_it(command, expected, value):
+    dsn = value.replace("SCHEME", "postgresql")
+    output = output_of_raftqd(*command.split(), "--postgres-dsn", dsn)
+    assert PASSWORD not in output
+    assert expected in output
+
+
+def test_config_show_masks_whole_dsn_without_psycopg(monkeypatch):
+    monkeypatch.setitem(sys.modules, "raftq_cluster.backends.postgres.connections", None)
+    output = output_of_raftqd("config", "show", "--backend", "postgres", "--postgres-dsn", PASSWORD)
+    assert 'postgres-dsn = "***"' in output
 
 
 def test_raftqd_does_not_quote_dsn_of_wrong_type(tmp_path):
@@ -95,7 +132,7 @@ def test_token_store_refuses_issuer_with_password(tmp_path, scheme):
     assert PASSWORD not in str(refused.value)
 
 
-@pytest.mark.parametrize("value", [*MALFORMED, "SCHEME://h?token=s3cret"])
+@pytest.mark.parametrize("value", [*MALFORMED, AMBIGUOUS, "SCHEME://h?token=s3cret"])
 def test_client_does_not_quote_malformed_url(value):
     with pytest.raises(InvalidRequest) as refused:
         AsyncClient(value.replace("SCHEME", "raftq"))
@@ -118,21 +155,50 @@ def test_without_secret_removes_malformed_token(token):
     ("command", "scheme"),
     [
         ("celery URL", "redis"),
-        ("celery URL", "amqp"),
+        ("celery URL --dry-run", "amqp"),
         ("celery redis://h --results URL", "redis"),
-        ("celery amqp://h --management URL", "http"),
+        ("celery amqp://h --management URL --dry-run", "http"),
         ("rq URL shop", "redis"),
         ("taskmaster URL", "postgresql"),
         ("perfectqueue URL jobs", "mysql"),
     ],
 )
-def test_import_does_not_quote_malformed_source(command, scheme):
-    for value in [*MALFORMED, "SCHEME://u:s3cret%@h", "SCHEME://u:s3cret#x@h"]:
-        url = value.replace("SCHEME", scheme)
-        arguments = [url if word == "URL" else word for word in command.split()]
-        ran = invoke(Opened(MemoryQueue()), "import", *arguments)
-        assert PASSWORD not in ran.err
-        assert "percent-encode" in ran.err
+@pytest.mark.usefixtures("no_dns")
+def test_import_does_not_quote_malformed_source(command, scheme, monkeypatch):
+    monkeypatch.setattr("raftq.cli.user_code.load_apps", lambda _modules: [App("shop")])
+    passwords = ["s3cret%", "s3cret#x", "s3cret x", "[s3cret]", "x@S3CRET/x", "x@s3%63ret/x"]
+    urls = [f"SCHEME://u:{password}@h" for password in passwords]
+    others = ["SCHEME+driver://u:s3cret@h", "SCHEME://h?password=x&s3cret"]
+    for value in [*MALFORMED, AMBIGUOUS, *urls, *others]:
+        ran = run_import(command, value.replace("SCHEME", scheme))
+        assert PASSWORD not in ran.err.lower()
+        assert ran.code != 0
+
+
+@pytest.mark.parametrize(
+    ("command", "driver", "source"),
+    [
+        ("taskmaster URL", "psycopg.connect", "host=h dbname=d"),
+        ("taskmaster URL", "psycopg.connect", "service=x"),
+        ("taskmaster URL", "psycopg.connect", "postgresql://h/d?user=me@corp.com"),
+        ("perfectqueue URL jobs", "pymysql.connect", "mysql://me@srv:pw@h/db"),
+        ("celery URL", "redis.Redis.from_url", "redis://:p@ss%@h/0"),
+    ],
+)
+def test_import_leaves_syntax_of_source_to_driver(command, driver, source, monkeypatch):
+    monkeypatch.setattr(driver, Mock(side_effect=RuntimeError("the driver was called")))
+    assert "the driver was called" in run_import(command, source).err
+
+
+@pytest.mark.usefixtures("no_dns")
+def test_import_names_unreachable_host():
+    assert "old:6379" in run_import("celery URL", "redis://u:s3cret@old:6379/0").err
+
+
+def test_import_hides_password_of_source_that_the_shell_has_split():
+    ran = run_import("taskmaster URL password=s3cret", "host=h")
+    assert PASSWORD not in ran.err
+    assert "quotes" in ran.err
 
 
 def test_import_celery_refuses_password_in_management_url():

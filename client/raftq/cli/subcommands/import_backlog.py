@@ -4,12 +4,11 @@ The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes 
 ``not_imported`` the tasks that they leave behind, by reason.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -24,42 +23,50 @@ if TYPE_CHECKING:
     from raftq.adapters.celery.layout import Location
     from raftq.model.docs import DocInsert
 
-_HOST: Final = r"([\w.%-]*|\[[\w:.%]+\])(:\d+)?"
-_URL: Final = rf"[\w+]+://([^/?#@\[\]]*@)?{_HOST}(,{_HOST})*(/[^?@]*)?(\?[^@]*)?"
-_STRAY_PERCENT: Final = r"%(?![0-9A-Fa-f]{2})"
 
+class _ImportCommand(Subcommand):
+    """A subcommand whose errors do not show the password of its source. The source's driver decides what is valid."""
 
-def _check_url(
-    _context: click.Context, _parameter: click.Parameter, text: str | None
-) -> str | None:
-    """Refuse a malformed URL without quoting it. The error of the source's driver could show its password."""
-    urls = re.split(r";(?=\w+://)", text) if text else []  # Celery takes a list of brokers
-    if any(not re.fullmatch(_URL, url) or re.search(_STRAY_PERCENT, url) for url in urls):
-        raise click.BadParameter(
-            "use SCHEME://USER:PASSWORD@HOST:PORT/NAME, and percent-encode special characters in each part"
-        )
-    return text
+    allow_extra_args = True  # click's error would quote them, and one could be "password=..."
+
+    def invoke(self, ctx: click.Context) -> Any:
+        from raftq.errors import RaftqError
+        from raftq.wire.passwords import mask_credentials
+
+        if ctx.args:
+            raise click.UsageError("too many arguments: put a source with spaces in quotes", ctx)
+        try:
+            return super().invoke(ctx)
+        except (click.ClickException, BrokenPipeError):
+            raise
+        except Exception as error:
+            if isinstance(error, RaftqError) and error.code != "source_error":
+                raise
+            message = str(error)
+            for name in ("source", "results", "management"):
+                message = mask_credentials(message, ctx.params.get(name) or "")
+            if message == str(error):
+                raise
+            raise RaftqError(" ".join(message.split()), code="source_error") from None
 
 
 @click.command(
     "celery",
-    cls=Subcommand,
+    cls=_ImportCommand,
     examples=(
         "raftq import celery redis://old:6379/0 --url raftq://n1:7979",
         "raftq import celery amqp://user:password@old/shop --url raftq://n1:7979",
     ),
 )
-@click.argument("source", metavar="BROKER_URL", callback=_check_url)
+@click.argument("source", metavar="BROKER_URL")
 @click.option(
     "--results",
     metavar="REDIS_URL",
-    callback=_check_url,
     help="The old result_backend, unless it is the Redis database of the broker.",
 )
 @click.option(
     "--management",
     metavar="URL",
-    callback=_check_url,
     help="RabbitMQ's management plugin.  [http://BROKER:15672; for amqps, https://BROKER:15671]",
 )
 @click.option(
@@ -134,10 +141,10 @@ def _import_from_rabbitmq(
 
 @click.command(
     "rq",
-    cls=Subcommand,
+    cls=_ImportCommand,
     examples=("raftq import rq redis://old:6379/0 shop",),
 )
-@click.argument("source", metavar="REDIS_URL", callback=_check_url)
+@click.argument("source", metavar="REDIS_URL")
 @click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
 @dry_run_option
 @table_options
@@ -165,10 +172,10 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
 
 @click.command(
     "taskmaster",
-    cls=Subcommand,
+    cls=_ImportCommand,
     examples=("raftq import taskmaster postgresql://user:password@db/shop",),
 )
-@click.argument("source", metavar="POSTGRESQL_URL", callback=_check_url)
+@click.argument("source", metavar="POSTGRESQL_URL")
 @click.option("--table", default="taskmaster_jobs", show_default=True)
 @dry_run_option
 @table_options
@@ -187,10 +194,10 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
 
 @click.command(
     "perfectqueue",
-    cls=Subcommand,
+    cls=_ImportCommand,
     examples=("raftq import perfectqueue mysql://user:password@db/shop jobs",),
 )
-@click.argument("source", metavar="MYSQL_URL", callback=_check_url)
+@click.argument("source", metavar="MYSQL_URL")
 @click.argument("table")
 @dry_run_option
 @table_options

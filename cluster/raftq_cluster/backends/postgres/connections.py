@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 
+from raftq.wire.passwords import mask_credentials
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
@@ -68,7 +69,6 @@ _INVALID_DSN: Final = (
     "--postgres-dsn is not a connection string: use 'host=HOST user=USER dbname=NAME', or"
     " postgresql://USER@HOST:PORT/NAME with percent-encoded special characters in the password"
 )
-_CANNOT_CONNECT: Final = "--postgres-dsn: cannot connect: "
 _READ_ONLY: Final = "the server is read-only"
 _NO_PRIMARY: Final = (
     "--postgres-dsn: none of its servers accepts writes (each is a standby, or has default_transaction_read_only"
@@ -156,7 +156,7 @@ async def newest_host(
     try:
         addresses = await conninfo_attempts_async(await asyncio.to_thread(_options, database))
     except (*FAILURES, UnicodeError) as error:
-        raise StartError(_CANNOT_CONNECT + error_message(error)) from error
+        raise _cannot_connect(database.dsn, error_message(error)) from None
     attempts = [_Attempt(address) for address in addresses if address != skipped]
     try:
         await _try_all(attempts, database, check, wait_s)
@@ -165,7 +165,7 @@ async def newest_host(
             ranked, key=lambda attempt: (attempt.rank, attempt.connection is not None), default=None
         )
         if best is None or best.rank is None or best.connection is None:
-            raise _search_error(attempts, best)
+            raise _search_error(database.dsn, attempts, best)
         connection, best.connection = best.connection, None
         return Host(best.address, best.rank, connection)
     finally:
@@ -243,7 +243,7 @@ async def _try_all(
                 group.create_task(keep_trying(attempt))
 
 
-def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError:
+def _search_error(dsn: str, attempts: list[_Attempt], best: _Attempt | None) -> StartError:
     """Return the error that explains why no host can be used.
 
     ``best`` is the writable host with the newest log, which the caller's check has rejected. It is None if no writable
@@ -260,10 +260,17 @@ def _search_error(attempts: list[_Attempt], best: _Attempt | None) -> StartError
         for attempt, error in errors.items()
     )
     if best is None:
-        return StartError(_CANNOT_CONNECT + text)
+        return _cannot_connect(dsn, text)
     return (UnfinishedRestoreError if type(best.error) is UnfinishedRestoreError else StartError)(
         text
     )
+
+
+def _cannot_connect(dsn: str, reason: str) -> StartError:
+    # An "@" in the database's name is valid, but it can also be the end of a password with an unescaped "/".
+    if re.match(r"\w+://[^/?]*/[^?]*@", dsn):
+        reason = mask_credentials(reason, dsn)
+    return StartError(f"--postgres-dsn: cannot connect: {reason}")
 
 
 def parse_dsn(dsn: str) -> dict[str, Any]:
@@ -272,12 +279,11 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         given = conninfo_to_dict(dsn)
     except psycopg.ProgrammingError:  # hide libpq's message, which can quote the password
         raise StartError(_INVALID_DSN) from None
-    # An unescaped "/", "@" or ";" can make part of the password parse as the port, host or database name. Connection
-    # errors would then reveal that part, so reject such strings here.
+    # An unescaped "/", "@" or ";" can make part of the password parse as the port or host. Connection errors would
+    # then reveal that part, so reject such strings here.
     has_bad_port = re.search(r"[^\d, ]", str(given.get("port", "")))
     has_bad_host = re.search("[^,]@|;", str(given.get("host")))
-    has_bad_name = re.match(r"\w+://[^/?]*/[^?]*@", dsn)
-    if has_bad_port or has_bad_host or has_bad_name:
+    if has_bad_port or has_bad_host:
         raise StartError(_INVALID_DSN)
     return given
 
