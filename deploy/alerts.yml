@@ -112,12 +112,13 @@ groups:
           description: New tasks are then refused. Drain the backlog, or enlarge the disk.
 
       - alert: RaftqValuesDamaged
-        expr: max by (cluster, node) (raftq:problems{kind="values_damaged"}) > 0
+        # A node exports raftq_damaged_values even if it is not ready, or too slow to list its problems.
+        expr: max by (cluster) (raftq:problems{kind="values_damaged"} or raftq_damaged_values) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} cannot read or repair the values of some tasks"
-          description: It does not deliver these tasks. `raftq check` names them (docs/recovery.md).
+          summary: "A node of cluster {{ $labels.cluster }} cannot read or repair the values of some tasks"
+          description: It does not deliver these tasks. `raftq check` names them and the node (docs/recovery.md).
 
       - alert: RaftqValuesRepaired
         expr: increase(raftq_repaired_values_total[1h]) > 0

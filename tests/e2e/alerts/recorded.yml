@@ -32,7 +32,7 @@ tests:
           - {labels: '{alertname="RaftqHighEventLoopDelay", instance="a"}', value: 1}
           - {labels: '{alertname="RaftqClusterUnreachable"}', value: 1}
           - {labels: '{alertname="RaftqMemoryFillingUp", instance="a"}', value: 1}
-          - {labels: '{alertname="RaftqValuesDamaged", node="n1"}', value: 1}
+          - {labels: '{alertname="RaftqValuesDamaged"}', value: 1}
           - {labels: '{alertname="RaftqValuesRepaired", instance="a"}', value: 1}
 
   - name: one of two nodes cannot log in to PostgreSQL
@@ -145,3 +145,17 @@ tests:
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="RaftqNodeWarning", severity="warning"}', value: 1}
+
+  - name: damaged values page even if their node is too slow to list its problems in every scrape
+    interval: 15s
+    input_series:
+      - {series: 'up{job="raftq"}', values: 1x20}
+      - {series: 'raftq_ready{cluster="c", instance="a"}', values: 1x20}
+      - {series: 'raftq_damaged_values{cluster="c", instance="a"}', values: 2x20}
+      - series: raftq_problems{cluster="c", instance="a", kind="values_damaged", severity="critical", node="n1"}
+        values: 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="RaftqValuesDamaged", severity="critical"}', value: 1}
