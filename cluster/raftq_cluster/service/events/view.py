@@ -213,9 +213,16 @@ class EventView:
         return TaskEventsReply(events=events, since=self.since_ms)
 
     async def of_queue(
-        self, queue: str, kind: Kind, begin_ms: int, limit: int, ids: Iterable[str] = ()
+        self,
+        queue: str,
+        kind: Kind,
+        begin_ms: int,
+        limit: int,
+        ids: Iterable[str] = (),
+        *,
+        max_scans: int = MAX_SCANS,
     ) -> list[Event]:
-        """Return the first events of one kind in a queue since ``begin_ms``. The search stops after a limited effort.
+        """Return the first events of one kind in a queue since ``begin_ms``. Stop after ``max_scans`` time slices.
 
         If ``ids`` is not empty, only the events of these tasks are returned.
         """
@@ -227,7 +234,7 @@ class EventView:
         found: list[Event] = []
         cursor = window.begin_at(begin_ms)
         end = window.end
-        for _ in range(MAX_SCANS):
+        for _ in range(max_scans):
             if cursor >= end or len(found) == limit:
                 break
             # Pass ``is_behind=False`` to get normal priority although old events are read, because a person is waiting
