@@ -426,6 +426,7 @@ class QueueStats(NamedTuple):
     resumed_at: int = 0
     # True if the queue's function was declared only by a stub (a declaration without code), so it may have no worker.
     is_external: bool = False
+    batch_per_group: bool = False  # True if a batch never mixes groups
 
 
 class Pause(NamedTuple):

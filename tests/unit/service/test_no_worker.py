@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 from tests.support.in_process.held_backend import HeldBackend
-from tests.support.state_machine.task_table import claim, modify
+from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import FUNCTIONS_SUFFIX
@@ -88,6 +88,16 @@ async def test_no_worker_ignores_function_whose_busy_worker_has_reconnected(node
     await node.restart()
     node.service.claim(claim("/shop/mail", limit=0), 60_000, lambda _index, _outcomes: None)
     assert await node.critical_after(2 * UNSERVED_MS) == []
+
+
+async def test_no_worker_ignores_function_until_its_short_polls_stop(node):
+    await node.enqueue("/shop/mail", {})
+    await node.service.run([modify(inserts=[op.Insert("/shop/mail", id_) for id_ in "abcde"])])
+    for _ in range(5):
+        _, (claimed,) = await node.service.run([claim("/shop/mail")])
+        await node.service.run([modify(deletes=[target(claimed.tasks[0])])])
+        assert await node.critical_after(UNSERVED_MS) == []
+    assert len(await node.critical_after(2 * UNSERVED_MS)) == 1
 
 
 async def test_no_worker_is_one_problem_for_each_pool_of_an_app(node):

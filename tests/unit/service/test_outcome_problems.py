@@ -208,6 +208,8 @@ ROWS = {
     "the only tenant begins to fail": Row("tasks_retrying", fails_after_first_job, SLOW_RETRIES),
     "all tenants begin to fail": Row("tasks_retrying", fails_after_first_job, SLOW_RETRIES, "aaabbcc"),
     "full batches wait for a rate": Row("queue_backlog", ends, {"size": 5, "wait": "1m", "rate": "1/h"}, arrivals="aa"),
+    "small batches of many groups wait for a rate": Row("queue_backlog", ends,
+        {"size": 500, "wait": "1s", "rate": "1/h", "per_group": True}, arrivals="abc"),
     "a job hangs": Row("workers_stalled", hangs, ONE),
     "a step hangs": Row("workers_stalled", hangs, ONE, flow=steps),
     "a paused queue": Row(QUIET, snoozes(), STRICT, at_s={20: pause}),

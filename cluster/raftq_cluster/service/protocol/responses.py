@@ -283,7 +283,8 @@ def queue_document(stats: QueueStats) -> Queue:
     # Fields that are None are omitted from the response, except ``oldest_ready_at``, which is sent as null.
     document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
     document["kind"] = wire.KINDS[stats.kind] if stats.kind else UNSET
-    del document["demand"], document["timeout_ms"], document["resumed_at"], document["is_external"]
+    for internal in ("demand", "timeout_ms", "resumed_at", "is_external", "batch_per_group"):
+        del document[internal]
     return Queue(**document, role=role_of(stats.name), function=work_queue_of(stats.name))
 
 
