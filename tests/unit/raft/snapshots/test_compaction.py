@@ -279,6 +279,29 @@ async def test_cheap_snapshot_keeps_the_log_for_a_member_that_is_away(cheap_log)
     assert cheap_log.store.wal.memory.first_index == 1
 
 
+@pytest.mark.parametrize(
+    ("stored_bytes", "bytes_lagging", "kept"),
+    [
+        (0, 1 << 20, 2),  # only ``bytes_kept``
+        (5_500, 1 << 20, 5),  # as much as the values on disk
+        (15_000, 1 << 20, 9),  # at most ``min_bytes_between``
+        (15_000, 7_500, 7),  # and at most what a lagging follower gets
+    ],
+)
+async def test_frequent_snapshot_keeps_more_log_if_values_are_on_disk(
+    monkeypatch, stored_bytes, bytes_lagging, kept
+):
+    log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_kept=2_500, bytes_lagging=bytes_lagging))
+    for _ in range(20):
+        log.add()
+    monkeypatch.setattr(type(log.applier.machine), "stored_bytes", stored_bytes)
+    log.applier.cpu_s += compaction.REPLAY_S
+    for _ in range(2):  # the second tick must not drop the kept entries
+        log.upkeep.tick(sys.maxsize)
+        await log.upkeep_done()
+    assert len(log.store.wal.memory) == kept
+
+
 async def test_cheap_snapshot_waits_for_the_end_of_the_replay(cheap_log):
     cheap_log.upkeep.is_replaying = True
     assert await operations_until_snapshot(cheap_log) is None

@@ -561,10 +561,15 @@ class Compactor:
         """
         wal = self._wal
         limits = self._limits
+        stored_bytes = self._applier.machine.stored_bytes
         # If snapshots are frequent, keep more entries. This node may become the leader. Its log must then be long
         # enough for a briefly offline member to catch up.
         if is_frequent:
-            limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN)
+            # A follower that cannot catch up from the log must fetch all values on disk again. If these are large, keep
+            # as much log as the size trigger alone would let accumulate.
+            for_stored = min(stored_bytes, limits.min_bytes_between, self._bytes_lagging())
+            bytes_kept = max(limits.bytes_kept, for_stored)
+            limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN, bytes_kept=bytes_kept)
         if self._is_segment_needed_back(index):
             lowest = max(lowest, (wal.oldest_segment_end() or 0) + 1)
         needed = self._needed_from()
@@ -574,7 +579,6 @@ class Compactor:
         lowest = max(lowest, wal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
         # ``totals[n]`` is the size of the newest n + 1 entries.
         totals = list(accumulate(reversed(wal.memory.sizes(lowest, index + 1))))
-        stored_bytes = self._applier.machine.stored_bytes
         state_bytes = 0 if self._is_disk_low else self._last_bytes + stored_bytes
         bytes_lagging = max(self._bytes_lagging(), limits.lagging_ratio * state_bytes)
         # Keep ``entries_kept`` entries, or the ``lagging`` entries that a follower needs, whichever is more. Each count
