@@ -7,7 +7,15 @@ tiers, so each test is in exactly one of them.
 from typing import Final
 
 # The quick tier has the tests in these folders that are not marked as slow ...
-FOLDERS: Final = ("tests/unit/", "tests/conformance/")
+FOLDERS: Final = (
+    "tests/unit/",
+    "tests/conformance/backend/",
+    "tests/conformance/http/",
+    "tests/conformance/jobs/",
+    "tests/conformance/text/",
+    "tests/conformance/worker/",
+    "tests/conformance/workflows/",
+)
 # ... except those that need the packages of the dependency group "test", or programs such as openssl.
 EXCLUDED: Final = (
     "tests/unit/adapters/",
@@ -15,14 +23,9 @@ EXCLUDED: Final = (
     "tests/unit/raft/transport/test_transport_authentication.py",
     "tests/unit/raft/transport/test_transport_network.py",
     "tests/unit/raft/transport/test_transport_shards.py",
-    "tests/conformance/celery/",
-    "tests/conformance/client/test_documentation_examples.py",
-    "tests/conformance/entroq/test_entroq_over_grpc.py",
     "tests/conformance/http/test_http_fuzz.py",
     "tests/conformance/http/test_http_openapi.py",
     "tests/conformance/jobs/test_action_table.py",
-    "tests/conformance/permissions/test_permissions_matrix.py",
-    "tests/conformance/postgres/",
 )
 # A test with one of these in its id runs on PostgreSQL, or through another shard.
 EXCLUDED_WORDS: Final = ("postgres", "elsewhere")
@@ -39,7 +42,7 @@ def is_quick(test_id: str, *, is_slow: bool) -> bool:
     """Return whether a test, such as ``tests/unit/test_a.py::test_b[case]``, is in the quick tier."""
     if test_id.partition("[")[0] in PROOFS:
         return True
-    is_excluded = test_id.startswith(EXCLUDED) or any(it in test_id for it in EXCLUDED_WORDS)
+    is_excluded = test_id.startswith(EXCLUDED) or any(word in test_id for word in EXCLUDED_WORDS)
     return test_id.startswith(FOLDERS) and not (is_slow or is_excluded)
 
 
