@@ -1,8 +1,10 @@
 """The internal state of apps and job functions, and the protocols that the modules of this package share.
 
-An ``App`` has an :class:`AppState`, and a ``JobFunction`` has a :class:`JobSpec`. The protocols let the lower modules
-use the upper ones without importing them: ``JobFunction`` implements :class:`JobDefinition`, ``App`` implements
-:class:`JobApp`, and ``Run`` implements :class:`ActiveRun`. ``raftq.testing`` attaches an :class:`InMemory` to an app.
+An ``App`` has an :class:`AppState`, and a ``JobFunction`` has a :class:`JobSpec`. ``raftq.testing`` attaches an
+:class:`InMemory` to an app.
+
+The protocols let low-level modules use high-level classes without importing them. ``JobFunction`` implements
+:class:`JobDefinition`, ``App`` implements :class:`JobApp`, and ``Run`` implements :class:`ActiveRun`.
 """
 
 import threading
@@ -187,7 +189,7 @@ class RunningJob(Protocol):
 
 
 class ActiveRun(Protocol):
-    """A run of a job. It creates its state and its ``CurrentJob`` on demand, because few functions need them."""
+    """A run of a job. Its ``RunningJob`` and ``CurrentJob`` objects are created lazily, because few jobs use them."""
 
     def state(self) -> RunningJob: ...
 

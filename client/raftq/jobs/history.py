@@ -38,7 +38,7 @@ def result_for_history(result: object) -> dict[str, object]:
 async def write_retention(
     client: AsyncClient, rows: Iterable[Settings], queue: str, history_ms: int
 ) -> bool:
-    """Make the retention from a function's ``history=`` option, ``history_ms``, apply to its queue.
+    """Apply a function's ``history=`` option: keep the job history of its queue for ``history_ms``.
 
     If the settings in ``rows`` give the queue a different retention, override them with a setting for this queue. That
     needs the permission ``admin``. If the node refuses, log a warning and return False, because the worker must run its

@@ -12,7 +12,10 @@ _POLL_S: Final = 0.1
 
 
 def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Return the coroutine's result. If the handler is interrupted, cancel the coroutine and wait for its end."""
+    """Run a coroutine in the worker's event loop, block until it ends, and return its result.
+
+    If the calling thread is interrupted, cancel the coroutine and wait for it to end.
+    """
     loop = worker_loop.get()
     ended = threading.Event()
     started: list[asyncio.Task[Any]] = []

@@ -90,8 +90,7 @@ NO_OPTIONS: Final = StepOptions()
 class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that is silent during replay.
 
-    It is also silent while the worker closes a waiting workflow function. Closing runs that function's ``finally``
-    blocks.
+    It is also silent in the ``finally`` blocks that run when the worker drops a waiting workflow from memory.
     """
 
     def __init__(self, name: str, machine: WorkflowMachine) -> None:
@@ -136,8 +135,8 @@ class BaseFlow:
 
         Args:
             attempts: how many times a step can fail before the workflow gets its exception; 0 means no limit.
-            backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour; a longer
-                one stays as it is. A list gives the delay of each retry, and its last one repeats.
+            backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour. A value
+                above an hour stays constant. Or pass a list with one delay per retry; the last delay repeats.
             timeout: how long one attempt may take. After the last attempt, the workflow gets ``TimeoutError``.
             retry_on: the exceptions on which a step is retried.
             retry_if: is called with such an exception, and returns False if the step must not be retried.
@@ -199,10 +198,11 @@ class BaseFlow:
     def progress(self) -> Any:
         """The progress that the workflow last assigned, as JSON types, or None. After a restart, assign it again.
 
-        It appears within two seconds in ``handle.status().progress``, ``raftq get`` and the dashboard. If you assign it
-        right after a ``receive``, it is there when the sender's ``send(wait=…)`` returns. If you assign it before a
-        reply, it is there when the sender gets that reply. The journal does not record the progress, so you can add and
-        change assignments while workflows are in progress.
+        A new value appears within two seconds in ``handle.status().progress``, ``raftq get`` and the dashboard. A value
+        assigned right after a ``receive`` is visible by the time the sender's ``send(wait=…)`` returns. A value
+        assigned before a reply is visible by the time the sender gets that reply.
+
+        The journal does not record the progress, so you can add and change assignments while workflows are in progress.
 
         Raises:
             TypeError: the progress is not JSON-serializable, or you change it in place instead of assigning it.
@@ -225,9 +225,12 @@ class BaseFlow:
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the workflow's output, which ``handle.stream()`` reads.
 
-        The chunk is stored exactly once, with the next journal entry, and so before any later step begins. An ``emit``
-        is not a step. So its stream event has no ``step``, and you can add and change these calls while workflows are
-        in progress. A fork has its own stream, which repeats the workflow function's chunks from the first one.
+        The chunk is stored exactly once. It is written with the next journal entry, before any later step begins.
+
+        This call is not a step, so the chunk's stream event has no ``step``. For the same reason, you can add and
+        change ``emit`` calls while workflows are in progress.
+
+        A fork has its own stream, to which the workflow function emits all its chunks again.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -257,10 +260,11 @@ class BaseFlow:
     def patched(self, name: str) -> bool:
         """Return whether to take the new path of the code change called ``name``.
 
-        The result is False if the workflow passed this place before the code had this call, and otherwise True.
+        The result is normally True. It is False for a workflow that had already run past this point before you added
+        the ``patched`` call.
 
-        It also returns True if the journal matches only the new path, because an earlier release made the change
-        without calling ``patched``.
+        There is one exception: an earlier release may have made the same change without calling ``patched``. If the
+        workflow's journal therefore matches only the new path, the result is True.
 
         Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the
         workflow.
@@ -316,8 +320,8 @@ class AsyncFlow(BaseFlow):
         check_replier: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(machine, workflow, options)
-        # Raises an error if code outside the workflow's body replies to an update. None selects ``_check_caller``. A
-        # non-async workflow needs a different check, because its body runs in a separate thread.
+        # A check that raises if code outside the workflow function replies to an update. If None, ``_check_caller`` is
+        # used. A non-async workflow passes its own check, because its function runs in a separate thread.
         self._check_replier = check_replier
 
     @overload
@@ -333,13 +337,14 @@ class AsyncFlow(BaseFlow):
 
         The result is JSON of up to 16 MiB, decoded by the function's return type hint. A ``def`` runs in a thread.
         After the last attempt, the future raises the function's exception, with its class and its JSON fields.
-        Each attempt gets its own copy of the JSON arguments, as they are now. Other objects are shared, and a replay
-        loses the function's changes to them.
+        JSON-serializable arguments are copied when you call ``step``, and each attempt gets a fresh copy. Other
+        arguments are shared with the workflow. If the function changes those, a replay does not repeat the change.
 
         Raises:
             TypeError: no result could be decoded by the return type hint, or the function is a job with options that
                 need its queue, such as ``rate`` or ``key``.
-            MisuseError: the function is a workflow, or enqueues one or a job. Use :meth:`child` or :meth:`enqueue`.
+            MisuseError: the function is a workflow, or it enqueues a job or a workflow. Use :meth:`child` or
+                :meth:`enqueue` instead.
         """
         row, action = self._prepare_step(function, args, kwargs)
         return self._ask(row, action, action.codec.decode_result)
@@ -380,13 +385,17 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[R]:
         """Run a job or a workflow on any worker. The future has its result, or raises its exception.
 
-        It inherits this workflow's ``group`` and ``priority``, unless its options name others. This workflow keeps
-        its slot meanwhile, so a recursion that exhausts ``max_running`` or ``max_running_per_group`` waits until you
-        raise that limit.
+        The child inherits this workflow's ``group`` and ``priority``, unless the child's options override them.
 
-        Cancelling the future, or this workflow, cancels the child. The future raises ``ChildCancelled`` if someone else
-        has cancelled or deleted it, or it has expired; ``DependencyError`` if its ``key`` is in use; and ``TypeError``
-        if another program has finished it with a result that does not match its return type hint.
+        While it waits, this workflow still counts toward ``max_running`` and ``max_running_per_group``. So a recursive
+        workflow that reaches one of these limits is stuck until you raise the limit.
+
+        Cancelling the future, or this workflow, cancels the child. The future can also raise:
+
+        - ``ChildCancelled``, if the child has expired, or someone else has cancelled or deleted it.
+        - ``DependencyError``, if the child's ``key`` is in use.
+        - ``TypeError``, if another program has finished the child with a result that does not match the return type
+          hint.
 
         Raises:
             TypeError: an argument does not match its type hint, or has NaN.
@@ -402,10 +411,14 @@ class AsyncFlow(BaseFlow):
     ) -> asyncio.Future[str]:
         """Enqueue a job or a workflow exactly once, without waiting for it to run. The future has its id.
 
-        The job inherits ``group`` and ``priority``, and its arguments are checked, as for a :meth:`child`.
-        If its ``key`` is in use, nothing is enqueued, and the id is empty. A dead-lettered or cancelled job is
-        replaced. With an ``undo``, a key in use raises ``DependencyError`` instead: catch it where duplicates are
-        expected. If another group holds the key, the future raises ``InvalidRequest``, as does that of a child.
+        As with :meth:`child`, the job inherits ``group`` and ``priority``, and its arguments are checked.
+
+        If another job already has the same ``key``, nothing is enqueued, and the id is empty. There are exceptions:
+
+        - If the other job is dead-lettered or cancelled, the new job replaces it.
+        - If you gave an ``undo``, you get ``DependencyError`` instead of an empty id. Catch it where duplicates are
+          expected.
+        - If the other job belongs to another group, the future raises ``InvalidRequest``, as with :meth:`child`.
         """
         return self._insert("enqueue", function, args, kwargs, lambda id_, _meta, _memo: id_)
 
@@ -487,9 +500,9 @@ class AsyncFlow(BaseFlow):
         ``return_exceptions``, all children run, and exceptions take the place of results. The items are copied now, and
         the children begin when you await the map. A map that has begun keeps its ``concurrency`` after a deploy.
 
-        With ``emit_progress``, it calls :meth:`emit` when it begins and as children end, with a chunk such as
-        ``{"map": "embed", "done": 40, "failed": 0, "total": 200}``. Children that end together share one chunk. ``map``
-        is the function's name, or the ``name`` of :meth:`options`.
+        With ``emit_progress``, the map calls :meth:`emit` at its start and whenever children end. A chunk looks like
+        ``{"map": "embed", "done": 40, "failed": 0, "total": 200}``, where "embed" is the function's name, or the
+        ``name`` given to :meth:`options`. Children that end together share one chunk.
         """
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")

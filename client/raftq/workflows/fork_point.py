@@ -18,7 +18,7 @@ from raftq.wire.journal.entries import Forked, JournalEntry, Row
 from raftq.wire.journal.forks import answered_in
 from raftq.workflows.matching import C, is_optional
 
-# ``ForkPoint`` counts commands by kind and name. It counts answers to updates in the same way, with this as their kind.
+# ``ForkPoint`` identifies a command by ``(kind, name)``, and a workflow's answer to an update by ``(_ANSWER, number)``.
 _ANSWER: Final = "answer"
 
 
@@ -97,8 +97,8 @@ class ForkPoint(Generic[C]):
     def reach(self) -> None:
         """Mark the fork point as reached, and call ``on_pass``. The fork has now replayed all that it reuses.
 
-        This has an effect only if the current journal entry has a fork point that is still ahead. So it is safe to call
-        after every replayed entry.
+        It is safe to call this after every replayed journal entry. The call does nothing if the entry has no fork
+        point, or if its fork point was already reached.
         """
         if entries := self._entries:
             forked = (

@@ -72,7 +72,7 @@ class MemoryBackend(LogBackend):
             sink(index, outcomes)
 
     def is_busy(self, name: str) -> bool:
-        """Return whether a queue has a claimed task, or one that is claimable under its limits and batch settings."""
+        """Return whether a queue has a claimed task, or a claim would get a task now, given limits and batching."""
         queue = self._machine.queues.get(name)
         return queue is not None and bool(queue.held or queue.has_batch(self.now_ms()))
 

@@ -26,8 +26,8 @@ class Feature(NamedTuple):
     Attributes:
         log_format: the first log format that supports the feature.
         description: a sentence for operators. ``raftq check`` lists the features that are not yet enabled.
-        names: its operations (``"Purge"``), fields (``"OptionalFields.note"``) and words (``"Configure.order=lifo"``).
-            Until it is enabled, an operation that uses one of them is refused; see ``features``.
+        names: the new operations (``"Purge"``), fields (``"OptionalFields.note"``) and field values
+            (``"Configure.order=lifo"``). Using any of them is refused until the feature is enabled; see ``features``.
     """
 
     log_format: int

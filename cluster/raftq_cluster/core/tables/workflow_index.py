@@ -8,8 +8,8 @@ Each function has several sorted lists, called *sections*. A workflow is in exac
 - ``AWAITS_SIGNAL``, if it waits for signals and the first case does not apply.
 - Otherwise, the section named after the role of its queue, such as "work".
 
-So the index needs only one pointer per workflow. The few workflows that have failed or wait for a signal can be found
-without scanning the others.
+Because the sections do not overlap, the index costs only one pointer per workflow. The sections let a listing find the
+few workflows that have failed or wait for a signal, without scanning the others.
 """
 
 from collections.abc import Iterator, Sequence

@@ -149,8 +149,8 @@ class _Action:
                 # Some tasks were already changed, so return their count instead of the error. The client gets the error
                 # with its next request.
                 break
-            # Stop after the last page. Also stop if a filter is set and this page has changed no task: the search for
-            # matches may then already have scanned as much as one request may.
+            # Stop after the last page. With a filter, also stop after a page on which no task was changed. This bounds
+            # the work of one request, because such a page may have taken a long search for matching tasks.
             if not position or (any(self._filter) and reply.count == count):
                 break
         reply.next = f"{reply.before}:{position}" if position else UNSET

@@ -74,8 +74,8 @@ def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     """
     if not task.claimant:
         return wire.ModifyRequest(claimant=claimant)
-    # The caller is the worker that holds the task, as when a step cancels its own workflow. Add a suffix to its name,
-    # so that the change is not attributed to the holder.
+    # The caller may itself be the task's holder, as when a step cancels its own workflow. In that case, add a suffix to
+    # the caller's name, so that the change is not attributed to the holder.
     if claimant == task.claimant:
         name = claimant.encode()[: _MAX_CLAIMANT_BYTES - len(_PROXY)]
         claimant = name.decode(errors="ignore") + _PROXY
@@ -87,8 +87,9 @@ def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
     if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
     modification = acting_on(task, request.claimant)
-    # Cancel a job, because its dependents would take a deletion for a success. Delete a plain task, because only that
-    # stops its worker. When in doubt, cancel: a job looks like a plain task until a worker declares its function.
+    # Choose between marking the task as cancelled and deleting it. A job is marked, because the jobs that wait for it
+    # would treat a deletion as a success. A plain task is deleted, because nothing else stops its worker. A task that
+    # might be a job is marked too, because a job looks like a plain task until a worker declares its function.
     may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
     if task.kind or task.key or task.after_needs or may_be_job:
         change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
@@ -131,8 +132,8 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         # This is a failed child of a workflow. Do not requeue it, because the workflow may already have reacted to the
         # failure by undoing its work.
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
-    # Leave a blocked or running task alone, and also a waiting or suspended task that would stay in its queue. But a
-    # waiting workflow with ``step_failed`` is requeued: a message may have woken it, while its step awaits a retry.
+    # A blocked or running task needs no requeue. Nor does a waiting or suspended task, unless it moves to another queue
+    # or is a workflow whose failed step awaits a retry. (Such a workflow is "waiting" if a message has woken it.)
     if task.state in ("blocked", "running") or (
         task.state in ("waiting", "suspended")
         and queue == task.queue

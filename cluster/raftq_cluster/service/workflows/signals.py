@@ -44,8 +44,8 @@ from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, succ
 # If less than this remains of a request's ``wait_ms``, the request reads the journal once, and does not wait.
 _MIN_WAIT_S: Final = 0.01
 _POLL_MS: Final = 20_000
-# To bound the cache of journals that were read, these sizes estimate the memory of one cache entry (``_Reading``). An
-# entry counts as a fixed size, plus a size for each signal in its journal.
+# The progress of reading a journal (``_Reading``) is kept in a cache of limited size. The size of a cache entry is
+# estimated as ``_READING_BYTES``, plus ``_SIGNAL_BYTES`` for each signal in the journal.
 _READING_BYTES: Final = 4_000
 _SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
@@ -127,8 +127,8 @@ class _Sender:
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
         self._digest = self.event.digest()
-        # The end position of the workflow's inbox at the first read. The signal lies before this position. So once the
-        # inbox starts at or after this position, the signal has left the inbox.
+        # Used to detect that the signal has left the workflow's inbox. This is the inbox's end position when it was
+        # first read after the signal was sent. Once the inbox's start reaches this position, the signal has left.
         self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:
@@ -226,7 +226,7 @@ class _Reading(NamedTuple):
 def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | None) -> None:
     """Cache the progress of reading a journal, so that the next request for this workflow can resume there.
 
-    The workflow's replies to signals are discarded first.
+    The details that were collected for the waiting requests, such as the workflow's replies, are not cached.
     """
     if reading is not None and reading.last_hash:
         reading.log.follow([])
@@ -323,7 +323,10 @@ class _Watch:
             raise error
 
     async def _read_to_end(self, senders: list[_Sender]) -> tuple[_Reading, LogPage]:
-        """Read the new entries of the journal. Return the updated reading, and a page with the bounds of the inbox."""
+        """Read the new entries of the workflow's journal.
+
+        Return the new ``self.reading``, and a page that has the start and end positions of the workflow's inbox.
+        """
         while True:
             reading = self.reading
             # When resuming from a cached position, reread the last known entry and compare its hash. If the hash

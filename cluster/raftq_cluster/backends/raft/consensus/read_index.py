@@ -139,7 +139,8 @@ class ReadIndex:
     def _requeue_unconfirmed(self) -> None:
         """Requeue the local reads that were sent to an earlier leader, so that they are requested again.
 
-        Such reads are recognized by a request number that is in none of the unconfirmed rounds.
+        A request that this node has sent to itself, as the current leader, is listed in ``_rounds``. So any other
+        request in ``_asked`` went to an earlier leader.
         """
         open_numbers = {
             request.number

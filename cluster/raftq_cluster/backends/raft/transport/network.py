@@ -3,8 +3,10 @@
 Implements ``api.Network``. Each node sends on the connections that it made and receives on those that it accepted. So
 two nodes never have to agree on one connection, and both notice at once when the other's process ends.
 
-The port also serves nodes of other shards, which have a secret of their own; their connections are handed over after
-the handshake. Peers authenticate with a certificate or the cluster secret (see ``trust``).
+Nodes of other shards connect to the same port, but with a separate secret. After the handshake, another protocol takes
+over their connections (see ``open_to_shards``).
+
+Peers authenticate with a certificate or the cluster secret (see ``trust``).
 """
 
 import asyncio
@@ -32,7 +34,7 @@ from raftq_cluster.net.tls_listener import TlsOptions
 
 _log: Final = logging.getLogger(__name__)
 
-# Limit of accepted connections that are not identified as a member's. Above it, the oldest one is closed.
+# At most this many inbound connections may be waiting to be identified. If there are more, the oldest is closed.
 MAX_PENDING_HANDSHAKES: Final = 64
 # A member counts as running until it has been silent for this long (it normally sends every second). Until then, a
 # connection under its id from another address is refused.
