@@ -61,14 +61,16 @@ _START_OPTIONS: Final = {"key", "delay_s", "priority", "group", "keep_ms", "expi
 
 
 class Workflow(JobFunction[P, R_co]):
-    """A workflow function. ``enqueue`` takes its arguments without the flow, and ``options`` works as for a job.
+    """A function that is decorated with ``@app.workflow``.
+
+    ``enqueue`` takes the function's arguments, except for the first one (``flow``). ``options`` works as for a job.
 
     Args:
-        app: the app of the function.
-        function: the body.
-        queue: the queue of its workflows.
-        config: the defaults of its steps, and how it is scheduled and kept.
-        timeout_ms: when a workflow is cancelled, from its start; 0 means never.
+        app: the app that the function belongs to.
+        function: the undecorated function.
+        queue: the queue into which the workflows are enqueued.
+        config: the default options for steps, and the workflow's scheduling and retention settings.
+        timeout_ms: a workflow is cancelled this long after it has started; 0 means never.
     """
 
     _handle_class = WorkflowHandle
@@ -100,11 +102,12 @@ class Workflow(JobFunction[P, R_co]):
         def job(self, key: str | None = None, *, id: str | None = None) -> WorkflowHandle[R_co]: ...  # noqa: A002
 
     def with_start(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]:
-        """Return a handle for the ``key`` in :meth:`options`, which starts the workflow on demand. Sends no request.
+        """Return a handle that starts the workflow on demand when you signal it. This method sends no request.
 
-        Unless the key is in use, the handle's ``send`` and ``update`` start the workflow with these arguments, in the
-        transaction that stores the signal. ``is_new`` then says whether the last call has started it. These calls also
-        need the permission ``insert``.
+        Set the workflow's ``key`` with :meth:`options` first. If that key is not in use, the handle's ``send`` and
+        ``update`` start the workflow with these arguments, in the same transaction that stores the signal. Both methods
+        therefore also need the ``insert`` permission. The handle's ``is_new`` says whether the latest call has started
+        the workflow.
 
         Raises:
             TypeError: there is no ``key``, an argument is a job, or you gave an option other than ``key``, ``delay``,
@@ -166,7 +169,8 @@ class WorkflowSpec(JobSpec):
 
     Args:
         workflow: the function.
-        as_job: the workflow as a job function without the flow parameter. It decodes arguments that are jobs.
+        as_job: the same function as a ``JobFunction``, without the ``flow`` parameter. It is needed to decode a job
+            that is passed to the workflow as an argument.
         timeout_ms: as for :class:`Workflow`.
     """
 
@@ -182,9 +186,10 @@ class WorkflowSpec(JobSpec):
         self._was_inspected = False
 
     def final_insert(self, insert: Insert) -> Insert:
-        """Return the insert for a workflow. Unlike a failed job, a failed workflow keeps its key for a requeue.
+        """Return the insert that enqueues a workflow.
 
-        So a new workflow replaces a failed one with the same key only if it is enqueued with ``replace=True``.
+        Unlike a failed job, a failed workflow keeps its key, because it may be requeued later. To replace it with a new
+        workflow that has the same key, the caller must pass ``replace=True``.
         """
         if inline_runner(self._workflow.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
@@ -232,8 +237,8 @@ class WorkflowSpec(JobSpec):
         # ``start.parents`` has the results of the jobs that were passed as arguments. Copy them, because the workflow
         # function may change them before the start event is stored.
         parents = deepcopy(start.parents)
-        # The same job can be passed to parameters of different types, and the journal records its validated result once
-        # per type. This dict numbers each job's types. The journal uses the numbers, so a class can be renamed safely.
+        # Maps job -> parameter type -> number. If one job is passed to parameters of different types, the journal
+        # stores its validated result once per type. It identifies the type by number, so renaming a class is safe.
         types: dict[str, dict[str, int]] = {}
 
         def decode(type_: Any, value: Any) -> Any:
@@ -277,8 +282,8 @@ class WorkflowSpec(JobSpec):
     def _encode_result(self, result: object, max_bytes: int) -> dict[str, Any]:
         """Encode the workflow's result.
 
-        This method runs as if it were part of the workflow function. So if the result cannot be stored, the workflow
-        fails, and its undos run.
+        An exception from this method is treated like an exception from the workflow function. So if the result cannot
+        be stored, the workflow fails, and its ``undo`` functions run.
         """
         try:
             fields = results.encode(self.arguments, result)
@@ -291,11 +296,11 @@ class WorkflowSpec(JobSpec):
     def check_journal(self, entries: Sequence[wire.JournalEntry], task: Task) -> Sequence[str]:
         """Replay a journal to check that this code can continue it.
 
-        Return the ids of the failed child workflows that continuing would resume.
+        Continuing a workflow can also resume its failed child workflows. Return the ids of those children.
 
         Raises:
             CodeChanged: this code could not continue the workflow.
-            Reject: it has not started, and a validator refuses its arguments.
+            Reject: the workflow has not started, and a validator refuses its arguments.
         """
         self._inspect_once()
         machine = WorkflowMachine(self.body, Identity(task.id, task.key, task.group))

@@ -1,7 +1,7 @@
 """``Flow``, the first argument of a ``def`` workflow.
 
-The body has a thread of its own, which takes turns with the workflow's event loop: the two never run at the same time.
-So a ``def`` body is as deterministic as a coroutine.
+The workflow function runs in a thread of its own. That thread takes turns with the workflow's event loop: the two never
+run at the same time. So a ``def`` workflow is as deterministic as an ``async def`` workflow.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-# Limits the attempts to end the thread that runs a workflow function. Each attempt raises GeneratorExit from one of the
-# function's ``flow`` calls. If the function catches all of these exceptions, its thread is left blocked.
+# Once a workflow's event loop is closed, its ``flow`` calls raise GeneratorExit to end the workflow's thread. If the
+# workflow function keeps catching the exception, raftq gives up after this many calls and leaves the thread blocked.
 MAX_REFUSALS: Final = 100
 
 
@@ -192,8 +192,9 @@ class Flow(BaseFlow):
     @overload
     def receive(self, name: str, type_: Any = ..., *, timeout: Duration | None = None) -> Any: ...
     def receive(self, name: Any, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
-        """Wait for the oldest unread signal with this name, and return its value or ``UpdateRequest``.
+        """Wait for the oldest unread signal with this name, and return its value.
 
+        If ``name`` is a ``Signal`` with a reply type, return an ``UpdateRequest`` instead, which you use to reply.
         Raises TimeoutError after ``timeout``.
         """
         return self._await(lambda flow: flow.receive(name, type_, timeout=timeout))

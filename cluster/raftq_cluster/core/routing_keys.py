@@ -3,8 +3,8 @@
 Here, each of them is a ``Part`` of the operation. For example, a modification that deletes the task ``t1`` and inserts
 ``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", is_insert=True)``.
 
-An operation can be a plain tuple, whose first item is its kind. So the functions that
-read an operation put it into its class first, as in ``op.Claim(*operation)``.
+An operation can be a plain tuple, whose first item is its kind. To read its fields by name, the functions here first
+convert it to its class, as in ``op.Claim(*operation)``.
 """
 
 from itertools import chain, starmap
@@ -58,8 +58,8 @@ def parts_of(operation: Any) -> list[Part]:
 def _modification_parts(modify: op.Modify) -> list[Part]:
     """Return the queues, namespaces and tasks that a modification names.
 
-    Existing tasks come first, because the first part selects the shard. So if an insert belongs to another shard, the
-    error blames the insert and not the existing task.
+    Existing tasks come first, because the first part selects the shard. If the modification also inserts a task that
+    belongs to another shard, the resulting error is then about the insert, and not about an existing task.
     """
     changes: Any = modify.changes
     more = op.more_of(modify)

@@ -1,7 +1,7 @@
 """A reference to a task's value on disk; see ``backends/raft/values`` and ``backends/postgres/values``.
 
-Which values are on disk differs between nodes. So the state machine may use only the length of a task's value, and the
-backend replaces references by bytes before they reach the service.
+The same value can be on disk on one node and in memory on another. To behave the same on all nodes, the state machine
+may use only the length of a task's value. The backend replaces references by their bytes before they reach the service.
 """
 
 from typing import Final, NamedTuple, TypeAlias

@@ -61,10 +61,11 @@ UNCHANGED: Final = Contents()
 class HandlerChannel:
     """The state that a running handler shares with its worker. Any thread of the handler may use it.
 
-    The threads share no lock, and so no ``threading.Event`` either. If a thread were interrupted right after acquiring
-    a shared lock, it would never release the lock, and the event loop would block forever. So each waiting thread
-    blocks on a lock of its own. A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a
-    timeout and wait forever.
+    This class avoids shared locks, including the lock inside ``threading.Event``. If a thread were interrupted right
+    after acquiring a shared lock, it would never release the lock, and the event loop would block forever.
+
+    Instead, each waiting thread blocks on a lock of its own. ``SimpleQueue`` is not an option, because in Python 3.11
+    and 3.12 its ``get`` can miss a timeout and wait forever.
     """
 
     __slots__ = (
@@ -99,9 +100,10 @@ class HandlerChannel:
         self.after_commit: Callable[[Any, BaseException | None], None] | None = None
         """Called in a thread after a successful commit, with the ``Completion``'s kind and error. Then the run ends."""
         self.call: Callable[..., Any] = call_directly
-        """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
+        """The worker can interrupt a handler's thread only while that thread is inside ``call(function, *args)``.
 
-        The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
+        For a ``def`` handler, ``TaskRun`` sets this attribute to ``InterruptibleCall.run``. The default is a plain
+        function call, which cannot be interrupted.
         """
         # Creates the writer of a task's output stream. ``TaskRun`` sets this before the handler starts.
         self.new_stream: Callable[[Task], StreamWriter] | None = None
@@ -126,7 +128,7 @@ class HandlerChannel:
                 wakeup.release()
 
     def should_stop(self) -> bool:
-        """Return whether :meth:`stop` was called. If so, record that the handler, which calls this, has seen it."""
+        """Return whether :meth:`stop` was called. If so, record that the handler has seen the stop request."""
         is_stopped = self._is_stopped
         if is_stopped:
             self.was_stop_seen = True
@@ -208,7 +210,8 @@ class Context:
 
     ``lost`` is set when the handler should stop: its lease is lost, its task is cancelled, it has timed out, or the
     worker cannot wait any longer. The worker then also cancels an ``async def`` handler, or raises an exception in the
-    thread of a ``def`` handler. So check ``lost`` where these do not reach, such as in a thread that you have started.
+    thread of a ``def`` handler. So you need to check ``lost`` only in code that the worker cannot interrupt, such as a
+    thread that you have started.
 
     ``is_worker_stopping`` becomes true earlier, when the worker begins to stop. The handler can still run for the
     worker's ``drain`` time (default 20 s). To leave the task to another worker, it can raise ``raftq.Snooze(0)``.
@@ -226,8 +229,10 @@ class Context:
     def change_value(self, value: object) -> None:
         """Set a new value for the task while the handler runs. You can call it from any thread, as often as you like.
 
-        The worker writes the latest value at most once a second, and the next attempt gets the last one. The value must
-        be JSON. While the node is full, a value that has grown by over 400 bytes since the last write has to wait.
+        The value must be JSON. The worker stores the latest value at most once a second. If the task runs again, it
+        starts with the last stored value.
+
+        While the node is full, the write is postponed if the value has grown by over 400 bytes since the last write.
         """
         self._channel.change_contents(value)
 
@@ -256,7 +261,7 @@ class HandlerFunction:
     function: Callable[..., Any]
     is_async: bool
     arguments: int  # how many arguments the function takes: 1 or 2
-    # Whether the function itself chooses which part of it can be interrupted, by using ``HandlerChannel.call``.
+    # If true, the worker interrupts only the calls that the function makes through ``HandlerChannel.call``.
     uses_context_call: bool = False
 
     def start(
@@ -272,11 +277,12 @@ class HandlerFunction:
 
         Args:
             threads: where a ``def`` function runs.
-            arguments: the task, and the :class:`Context` or the error of the commit.
-            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``HandlerChannel.call``.
-            attempt: keeps the future pending after an interruption, while other threads still work for the function.
+            arguments: the task, followed by either the :class:`Context` or the error of a failed commit.
+            run_interruptibly: a wrapper that lets the worker interrupt a ``def`` function (``HandlerChannel.call``).
+            attempt: tracks the calls that the function passes to thread pools. After an interruption, the returned
+                future stays pending until those calls have ended.
             variables: the context variables with which the function runs.
-            name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
+            name: the name of the asyncio task or thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
         passed = arguments[: self.arguments]
         attempt = attempt or AttemptThreads()

@@ -1,7 +1,7 @@
 """Send the commits of a worker.
 
-Tasks may end while a request is in flight. Their commits are then merged into the next request. That request waits only
-a few milliseconds for the previous response. So on a slow network, several requests are in flight at once.
+The commits of tasks that end while a request is in flight are merged into the next request. If the response takes more
+than a few milliseconds, the next request is sent anyway. So on a slow network, several requests are in flight at once.
 
 If a merged request is refused, each commit is sent separately, so that no task fails because of another task. Some
 commits are never merged, because merging could change their outcome: those that write docs, depend on other tasks, post
@@ -39,8 +39,8 @@ MAX_IN_FLIGHT: Final = 16  # the maximum number of concurrent merged requests
 # spacing, a burst of small requests would use up ``MAX_IN_FLIGHT``, and later commits would have to wait.
 SPACING_S: Final = 0.002
 RETRY: Final = Backoff(0.1, 5.0)  # the backoff between retries of a commit
-# If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
-# time to two thirds, so the retries still end before the lease expires.
+# If a queue is full, a commit is retried for this fraction of the remaining lease. A third ensures that the retries end
+# before the lease expires, even if the last backoff delay doubles the total time.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims", "emits")
 _FIELDS: Final = [field.name for field in fields(Modification)]
@@ -153,8 +153,8 @@ class Committer:
             commit.operations for commit in batch if isinstance(commit.operations, Modification)
         ]
         changed = {change.id for part in parts for change in part.changes}
-        # Hold the batch back if it changes a workflow whose journal append is still in flight. An interrupted workflow
-        # is released without waiting for its append, and the release must not reach the node first.
+        # A change to a workflow must not overtake an append to its journal, so hold the batch back while such an append
+        # is in flight. This happens when an interrupted workflow is released before its last append is stored.
         if any(changed & appended for appended in self._in_flight):
             return
         if any(type(commit.operations) is not Target for commit in batch):
@@ -174,15 +174,15 @@ class Committer:
     async def _send(self, commits: Sequence[_Commit]) -> None:
         """Send commits in one request, without waiting for retries.
 
-        Retries run in the background, because a commit that a full queue has refused may need later commits to make
-        room.
+        Retries run in the background, so that they do not hold up later commits. If a commit was refused because a
+        queue is full, those later commits may be the ones that free space in the queue.
         """
         modification = _merge(commits)
         if any(
             change.id in appended for appended in self._uploads for change in modification.changes
         ):
-            # One of the commits changes a workflow, and must not overtake that workflow's large journal append, which
-            # is not stored yet. Large requests are sent in order, so pretend that each commit is large.
+            # A commit changes a workflow for which a large journal append is still pending. The commit must arrive
+            # after that append. Large requests are sent in order, so treat each commit as a large request.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
         else:
             error = await self._send_once(modification, "", "raise" if self._leases else "wait")
@@ -216,8 +216,8 @@ class Committer:
         }
 
         async def send() -> None:
-            # Update the commits to the tasks' new versions. A task that was cancelled meanwhile keeps its old version,
-            # so that the node refuses its commit as outdated.
+            # Extending the leases has changed the tasks' versions, so put the new versions into the commits. Skip a
+            # task that was cancelled meanwhile, so that the node refuses its commit as outdated.
             versions = {
                 lease.task.id: lease.task.version
                 for lease in was_cancelled
@@ -308,7 +308,7 @@ class Committer:
 
 
 def _is_mergeable(modification: Modification) -> bool:
-    # The inserts come from the application's handler and are not validated yet, so they may lack ``key``.
+    # Use ``getattr``, because the user's handler may have passed any object as an insert. Validation comes later.
     has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)
     return not (has_keys or any(_unmergeable_fields(modification)))
 
@@ -320,7 +320,7 @@ def _is_retryable(error: Exception) -> bool:
 def _smaller(modification: Modification) -> Modification | None:
     """Return a smaller form of a modification that was too large, or None if nothing can be left out.
 
-    If it has log lines, they are removed. If it has none, the results of its deletes are replaced by a short note.
+    Remove the modification's log lines. If it has none, replace each job result (``Delete.result``) by a short note.
     """
     if any(getattr(part, "log", "") for part in (*modification.changes, *modification.deletes)):
         changes = [

@@ -51,9 +51,10 @@ def mask_error(line: str) -> str:
 
 
 def _mask_word(word: str, before: str, after: str) -> str:
-    """Return the part of a varying word that identifies a cause (a code or a server), with "…" for the rest.
+    """Replace a word of an error message with "…", but keep an error code or a server address.
 
-    ``before`` and ``after`` are the words around it. "https://example.org/orders/17" becomes "https://example.org…".
+    For example, "https://example.org/orders/17" becomes "https://example.org…". ``before`` and ``after`` are the
+    previous and the next word of the message.
     """
     if _is_code_with_label(word) or (_is_short_number(word) and _is_word_before_code(before)):
         return word

@@ -34,7 +34,10 @@ _UNKNOWN_DETAIL: Final = "this token is not known"
 
 
 class TokenSession(NamedTuple):
-    """The service with the permissions of a token. It is valid until ``Authenticator.generation`` changes."""
+    """A view of the service that is limited to one token's permissions.
+
+    The session is valid until ``Authenticator.generation`` changes.
+    """
 
     service: ServiceApi
     digest: str  # the hash of the token, by which its permissions are looked up again
@@ -46,10 +49,10 @@ class Authenticator:
 
     Args:
         service: the service with all permissions.
-        tokens: the tokens file; None: every client has all permissions.
+        tokens: the tokens file. If it is None, every client has all permissions.
         any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/admission``.
-        restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a
-            policy agent passes a function that makes a ``PolicyService``.
+        restricted: the factory for the per-token views. It takes the same arguments as :class:`AuthorizedService`. A
+            node with a policy agent passes a factory that creates a ``PolicyService``.
     """
 
     def __init__(
@@ -146,7 +149,7 @@ class Authenticator:
             raise Refusal(UNAUTHENTICATED, str(error)) from None
 
     def _recheck(self) -> None:
-        """Apply a change of the tokens: clear the session cache, and end the waits that are no longer permitted."""
+        """After the tokens change, clear the session cache, and end waiting requests that are no longer permitted."""
         assert self._tokens is not None
         self.service.enable_quotas(self._tokens.caps)
         self._sessions.clear()

@@ -1,7 +1,7 @@
 """Decide what happens to a schedule and its open runs when the schedule is due or is triggered. Pure.
 
-A run is *open* until it has ended or failed. An open run decides whether a new run is enqueued. (If the schedule allows
-its runs to overlap, only the latest run is considered.)
+A run is *open* until it has ended or failed. If an earlier run is still open, what happens depends on the state of that
+run. (If the schedule allows its runs to overlap, only the latest run is considered.)
 
 - If the run is running, or is a workflow in progress, it continues. A new run is enqueued only if overlap is allowed.
 - If the run has outdated arguments, options or headers, it is cancelled, and a new run is enqueued.
@@ -105,9 +105,10 @@ def trigger(
 def storing(
     document: wire.ModifyRequest, task: wire.Task, schedule: StoredSchedule
 ) -> wire.ModifyRequest:
-    """Add a part to ``document`` that stores a schedule in its task, or deletes the task if the schedule has ended.
+    """Extend the request ``document`` so that it also saves ``schedule`` as the value of ``task``.
 
-    The task of a paused schedule never becomes ready.
+    If the schedule has ended, the request deletes the task instead. If the schedule is paused, the task never becomes
+    ready.
     """
     if schedule.due is None and not schedule.paused:
         document.deletes.append(wire.Delete(id=task.id, version=task.version))
@@ -148,8 +149,8 @@ def _gives_way(
     is_outdated = (schedule.is_corrected and run.id == schedule.last_job) or (
         run.created < task.created and not is_workflow
     )
-    # Treat an outdated workflow that has started as in progress, so that it is not cancelled below. Cancelling it would
-    # undo its completed steps.
+    # An outdated run is normally cancelled below. But cancelling a started workflow would undo its completed steps, so
+    # count such a workflow as in progress.
     is_in_progress = is_workflow and run.claims > 0 and (is_outdated or not run.err)
     # Treat "cancelled" like "running": a run that is cancelled but has not ended is still held by its worker.
     if is_in_progress or run.state in ("running", "cancelled"):

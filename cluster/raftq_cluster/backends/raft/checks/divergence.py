@@ -1,7 +1,8 @@
 """Decide which node has diverged when members report different hashes or digests for the same log entry. Pure.
 
-If a majority of the voters reports the same value, that value is right. Otherwise the leader's value counts, because
-one state has to survive: the leader's log decided the latest outcomes, and new members get their state from the leader.
+If a majority of the voters reports the same value, that value is right. Without such a majority, the cluster still
+needs one state to continue from, so the leader's value is taken as right. The leader is the best choice, because its
+log decided the latest outcomes, and new members get their state from it.
 """
 
 from collections import Counter

@@ -120,7 +120,7 @@ class ClusterAdmin:
                         return
 
     async def _add(self, change: AddMember) -> None:
-        # Every node begins as a learner. The leader promotes one that ``is_joining`` when it has caught up.
+        # Every node begins as a learner. If ``is_joining`` is true, the leader makes it a voter once it has caught up.
         await self._admit(change.peer, is_joining=change.voter)
 
     async def _admit(self, peer: str, *, is_joining: bool) -> str:
@@ -157,7 +157,8 @@ class ClusterAdmin:
             index=engine.config_index,
         )
         response = await self._request(peer, notice)
-        # The node refuses the notice if it has joined by itself in the meantime. Check that it is in this cluster.
+        # The new node refuses the notice if it has meanwhile joined a cluster by itself. That is fine, as long as it
+        # has joined this cluster.
         if not isinstance(response, AdmitAccepted):
             self._check_same_cluster(peer, await self._request(peer, IdentifyRequest()))
         return learner.id

@@ -39,7 +39,7 @@ CHANGE_S: Final = 7.0
 # The leader's time limit for a change that another node has forwarded. It is shorter than ``CHANGE_S``, so that the
 # reply arrives before that node gives up.
 _FORWARDED_CHANGE_S: Final = CHANGE_S / 2
-# After the leader has confirmed an upgrade of the log format, this node waits this long to apply the upgrade itself.
+# The time limit for this node to apply an upgrade of the log format, counted from the leader's confirmation.
 _APPLY_FORMAT_S: Final = CHANGE_S / 2
 _POLL_S: Final = 0.05
 _RPC_NAME: Final = "change members"
@@ -328,7 +328,7 @@ class MembershipChanges:
             await asyncio.sleep(_POLL_S)
 
     async def _transfer(self, transferee: str, deadline_s: float) -> None:
-        """Transfer leadership and wait for the new leader. A ``transferee`` of "" means the best voter."""
+        """Transfer leadership and wait for the new leader. If ``transferee`` is "", this node chooses a voter."""
         engine = self._engine
         consensus = engine.consensus
         if transferee == self._member.id:

@@ -1,8 +1,8 @@
-"""Pack the operations of a call of ``submit`` into proposals, and track each proposal until it is applied.
+"""Pack submitted operations into proposals for the Raft log, and track each proposal until it is applied.
 
-A call becomes one proposal, or several if it is too large for one log entry. Its sink, the callback for the outcomes,
-is called once in either case. An operation that cannot be encoded, or is too large to replicate, is refused here and
-never reaches the log.
+Each call to the backend's ``submit`` passes some operations and a *sink*, the callback for their outcomes. The
+operations become one proposal, or several if they do not fit into one log entry. The sink is called once in either
+case. An operation that cannot be encoded, or is too large to replicate, is refused here and never reaches the log.
 
 A proposal is identified by its *origin*: the process that received it from a client, and a number. The log entry
 contains the origin, so each node finds its own proposals when it applies the entry. A proposal is in one of two states:
@@ -32,11 +32,11 @@ from raftq_cluster.core.outcomes import Outcome, Refused
 # The most operations in one entry. Applying an operation and responding takes 4 to 7 us, so an entry blocks the event
 # loop for 1 to 2 ms.
 MAX_ENTRY_OPERATIONS: Final = 256
-# The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
-# single larger operation gets an entry of its own.
+# The most bytes in one entry. An entry of this size adds only a millisecond or two to a disk sync, and fits into one
+# message to a peer. A single larger operation gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 1 << 20
-# The size limit of an operation: a little more than the largest request body. An operation this large is only sent
-# whole when it is forwarded to another shard. For the log, ``backends/uploads`` splits it into parts.
+# The size limit of an operation: a little more than the largest request body. ``backends/uploads`` splits such a large
+# operation into parts for the log. It is sent in one piece only when it is forwarded to another shard.
 MAX_OPERATION_BYTES: Final = 70 << 20
 # Limits the total size of a node's pending proposals, and separately the size of the leader's queue. This is only a
 # safety net, because callers have their own limits.
@@ -78,7 +78,8 @@ class Proposal:
         self.forwarded_by = ""
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
-        # Whether to deliver the outcomes before others of the same entry. Set for waiting workers' claims.
+        # Whether this proposal gets its outcomes before the other proposals in its log entry. This is set for the claim
+        # of a waiting worker, so that the worker starts sooner.
         self.responds_first = False
 
     @property
@@ -218,7 +219,7 @@ class ProposalQueue:
 
 
 class LocalProposals:
-    """The pending proposals of this process's own clients. ``process`` is its random 63-bit id.
+    """The pending proposals of this process's own clients. ``process`` is the random 63-bit id of this process.
 
     Proposals stay in the order of their numbers: first the sent ones, then the waiting ones.
     """
@@ -258,7 +259,9 @@ class LocalProposals:
         self._waiting.append(proposal)
 
     def take_for_sending(self, term: int, max_bytes: int) -> list[Proposal]:
-        """Mark waiting proposals of up to ``max_bytes`` bytes as sent in ``term``, and return them in order.
+        """Mark the oldest waiting proposals as sent in ``term``, and return them in order.
+
+        Their total size is at most ``max_bytes``, except that a single larger proposal is returned alone.
 
         The result is empty while proposals sent in an earlier term are pending, because later proposals must not
         overtake them.

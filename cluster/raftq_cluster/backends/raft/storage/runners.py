@@ -60,7 +60,9 @@ class Runner(Protocol):
     """Runs blocking jobs. Jobs may be reordered, so wait for a job's ``done`` callback before submitting the next."""
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
-        """Run ``job``, then call ``done`` on the owner's thread with the exception that it raised, or None.
+        """Run ``job``, and then call ``done`` with the job's exception, or with None on success.
+
+        ``done`` is called on the thread that owns this runner.
 
         Pass ``only_file`` if the job does nothing but call ``sync_data`` on that file. The runner may then have the
         kernel sync the file instead of calling ``job``.
