@@ -3,11 +3,12 @@
 While a node cannot write, its clients cannot renew their leases. So the first entry after such an outage must be the
 marker ``OUTAGE``, which gives the leases a grace period (see ``LeaseGrace``).
 
-The node cannot detect every outage itself: a frozen server can still execute an append long after the node has given
-up. So the database writes the marker before any append that has missed its deadline.
+The database writes that marker, because the node cannot detect every outage. For example, a frozen database server can
+execute an append long after the node has given up. So the node passes a deadline with the append. If the database
+executes the append after the deadline, it writes the marker first.
 
-The node does know of some outages, such as a lost connection or a freeze of its own process. It then forces the marker
-by passing the deadline 0.
+The node does notice some outages, such as a lost connection or a freeze of its own process. It then passes a deadline
+of 0, which forces the database to write the marker.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -83,7 +84,7 @@ class Row(NamedTuple):
     log_index: int
     id: UUID
     at_ms: int
-    epoch: int  # increases whenever another server continues the log
+    epoch: int  # increases whenever another database server becomes the primary
     kind: int
     format: int
     # The encoded entry. It may be empty if this node has just appended the entry, and so already has the bytes.
@@ -126,10 +127,10 @@ class _NewEntry(NamedTuple):
 class LogConnection:
     """Reads the log and appends to it. Any error closes the connection, and the next ``open`` reconnects.
 
-    Below, ``FAILURES`` stands for the driver's exceptions, which ``connections`` lists.
+    In the docstrings of the methods, ``FAILURES`` means the database driver's exceptions, ``connections.FAILURES``.
 
     Args:
-        primary: finds the server, and keeps the highest epoch.
+        primary: finds the primary database server, and remembers the highest ``Row.epoch`` that this node has seen.
         reads_format: the newest log format that this node can read.
         test_clock: returns ms since 1970, and replaces the database's clock in tests.
         freezes: reports that this process was frozen.
@@ -213,8 +214,8 @@ class LogConnection:
 
         - The reply has reached its size limit.
         - This node is too far behind, so nothing was appended.
-        - This node has not seen a conflicting entry, so nothing was appended. An import conflicts with ``inbox_batch``,
-          and a ``VALUES`` entry conflicts with ``batch.values``.
+        - The log has a conflicting entry that this node must apply first, so nothing was appended. An import conflicts
+          with ``inbox_batch``, and a ``VALUES`` entry conflicts with ``batch.values``.
         - The inbox table has tasks newer than ``inbox_seen``, so nothing was appended. The last row is then ``INBOX``.
 
         If ``batch.values`` is set, the result can also be empty.
@@ -245,9 +246,10 @@ class LogConnection:
         return rows
 
     async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
-        # ``is_same_server`` lets the database skip its check for a change of server. That is safe once a direct
-        # connection has appended its first entry, the ``OUTAGE`` marker. Behind a connection pooler (``listens`` is
-        # false), the server can change at any time, so the check always runs.
+        # The SQL functions check whether another database server has taken over. ``is_same_server`` lets them skip the
+        # check. A direct connection stays on one server, so it needs the check only until it has appended its first
+        # entry, the ``OUTAGE`` marker. Behind a connection pooler (``listens`` is false), the server can change at any
+        # time, so the check always runs.
         is_same_server = self.database.listens and not self._needs_marker
         found = await self._fetch(sql, *after, self._primary.epoch, is_same_server, *values)
         rows = [Row._make(row) for row in found]

@@ -1,14 +1,14 @@
 """Estimate how many tasks of a queue could be claimed now, and how long they have waited. Only queries use this.
 
-The count is exact, unless more than ``MAX_GROUPS`` groups are waiting and groups have their own rates, plans or
-batches. In that case it is extrapolated from the groups that are next in turn. Expired tasks count until they are
-removed.
+The count is usually exact. But if groups have their own rates, plans or batches, each group must be examined
+separately. Only the next ``MAX_GROUPS`` waiting groups are examined, and the total is extrapolated from them. Expired
+tasks are counted until they are removed.
 
-A task's waiting time starts at its arrival, and starts again whenever a limit holds the task back. So it measures a
-lack of workers, and not the age of a backlog that a limit has caused.
+The waiting time is meant to show a lack of workers, not a backlog that a limit has caused. So it starts when a task
+becomes due, and restarts whenever a limit holds the task back.
 
-A rate limit's token bucket holds only about a second's worth of claims, which is too little to make an autoscaler
-react. So while a queue runs below its rate limit, the estimate assumes that the limit allows 50% more tasks than are
+A rate limit makes only about one second's worth of tasks claimable at a time. That is too few to make an autoscaler add
+workers. So while a queue runs below its rate limit, ``demand_of`` assumes that the limit allows 50% more tasks than are
 running. That overestimates the needed worker slots by at most 50%.
 """
 
@@ -37,13 +37,15 @@ def claimable_work(
 ) -> tuple[int, int | None]:
     """Return the number of claimable tasks, and the time since which the oldest has waited, to about a second.
 
-    The time is None if no task is claimable. While tasks start more slowly than a rate limit permits, that limit is
-    assumed to allow at least ``headroom`` more starts.
+    The time is None if no task is claimable.
+
+    ``headroom`` raises the estimate for autoscalers. If a rate limit is not fully used, assume that it lets at least
+    ``headroom`` more tasks start, even if fewer rate tokens are available right now.
     """
     if queue.paused or queue.is_snoozed or queue.role == "schedules" or not queue.eligible_count():
         return 0, None
-    # Use the current time if it is later than the log time. The log time can stand still while no worker is waiting,
-    # and would then miss the rate tokens and batches that have become due.
+    # ``state.now_ms`` advances only with log entries, so it can be stale while no worker is waiting. Use the current
+    # time if it is later, so that the result includes the rate tokens and batches that have become due since.
     now_ms = max(now_ms, state.now_ms)
     count, since = _new_work(state, queue, now_ms, headroom)
     if queue.groups is not None and queue.woken():

@@ -49,8 +49,9 @@ def workflows(
 ) -> Generator[None, None, list[tuple[TaskRow, StatusRow]]]:
     """List the workflows that match a query, the newest first.
 
-    The index has several sections for each function, such as running and failed. Each batch reads the relevant sections
-    together, so the scan cannot miss a workflow that moves to another section between two batches.
+    The workflow index is scanned in batches, and the state can change between them. A workflow can then move to another
+    section of the index, for example from running to failed. To avoid missing it, each batch reads all relevant
+    sections of a function together.
     """
     sections = _sections_of(query)
     rows: list[tuple[TaskRow, StatusRow]] = []
@@ -83,7 +84,8 @@ def workflows(
 def status_of(state: State, task: Task) -> StatusRow:
     """Return a task's status.
 
-    ``is_cancelling`` comes from the inbox, because the worker may not have seen the cancellation yet.
+    ``is_cancelling`` is true as soon as a cancellation message is in the task's inbox, even if the worker has not read
+    that message yet. It is false once the task has ended or is dead-lettered.
     """
     logs = state.logs_of(task.id)
     is_cancelling = logs.cancel_end > 0 and not (task.has_ended() or task.is_dead_lettered())

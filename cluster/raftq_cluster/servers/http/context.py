@@ -1,7 +1,8 @@
-"""The objects that raftq's own handlers need, and the types with which a dialect adds its routes to the server.
+"""Types for HTTP request handlers: the shared context, routes and dialects.
 
-A dialect implements the protocol of another queue system. It gets no :class:`Context`, and reaches the service only
-through the ``Client`` of an admitted request.
+A *dialect* implements the protocol of another queue system by adding routes to the server. Only raftq's own handlers
+get the :class:`Context`. A dialect's handlers can call the service only through the ``Client`` that they get with each
+request.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ RefusalResponse: TypeAlias = Callable[[web.BaseRequest, Refusal], web.StreamResp
 
 
 class Route(NamedTuple):
-    """The handler for one method and path. The server admits a request before it calls the handler."""
+    """The handler for one method and path. It is called only for requests that pass admission control."""
 
     method: str  # or "*" for all methods
     path: str  # in aiohttp's syntax
@@ -75,7 +76,7 @@ That protocol factory raises ImportError if an optional dependency is missing.
 
 
 class Dialects(NamedTuple):
-    """The protocols of other queues that a server serves besides raftq's own."""
+    """The protocols of other queue systems. The server supports them in addition to raftq's own API."""
 
     over_http: tuple[Dialect, ...] = ()
     over_http2: Http2Factory | None = None

@@ -1,4 +1,4 @@
-"""Write the replies of the text protocol: those of TaskQ's verbs, ``ok``, ``fail`` and errors.
+"""Write the replies of the text protocol: ``ok``, ``fail``, ``error``, and the replies to TaskQ's commands.
 
 Each function writes the reply to one request. A reply begins with the ``rid``, the id that the client gave its request.
 Source: ``docs/text-protocol.md``.

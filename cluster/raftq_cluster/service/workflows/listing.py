@@ -78,7 +78,11 @@ def merge(request: WorkflowsRequest, pages: Sequence[WorkflowsReply]) -> Workflo
 
 
 async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, WorkflowsReply]:
-    """Return the log index and a page of the list. Raises ``Refusal``: ``forbidden``, or what a read raises."""
+    """Return the log index and one page of the matching workflows.
+
+    Raises:
+        Refusal: the client may not read the requested function (``forbidden``), or a read has failed.
+    """
     function = request.workflow or ""
     path = paths.name_of(request.path)
     if function and not await client.allows(permissions.READ, function):
@@ -111,11 +115,11 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
 
 
 async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
-    """Return a service with which to read the history of ``path``.
+    """Return a service that has the client's permissions to read the job history of ``path``.
 
-    A client can get permissions from an external policy agent, but the history never asks that agent. So ask it here,
-    through ``allows``, and return a service with just the permissions that are granted on ``path``. If ``path`` is not
-    a function that the client may read, return the client unchanged.
+    An external policy agent can grant permissions to a client, but history queries do not consult that agent. So this
+    function consults it, by calling ``client.allows``, and gives the granted permissions to the returned service.
+    Return ``client`` unchanged unless ``path`` is a function that the client may read.
     """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client

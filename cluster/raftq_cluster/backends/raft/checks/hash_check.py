@@ -89,9 +89,9 @@ class HashCheck:
         return self.verified_index if node == self._me else self.verified.get(node, 0)
 
     def applied(self) -> None:
-        """Call this after applying entries. Handle the peers' messages that were deferred until these were applied.
+        """Handle the peer messages that had to wait for this node to apply more entries.
 
-        Also send our hash to the peers if it is due.
+        Also send our hash to the peers if it is due. Call this after applying entries.
         """
         if self._pending_hashes or self._pending_requests:
             self._handle_pending()
@@ -99,7 +99,11 @@ class HashCheck:
             self._broadcast_hash()
 
     def tick(self) -> None:
-        """Send our hash if it is due, and end an inquiry that has timed out. Call this at least once a second."""
+        """Do the periodic work. Call this at least once a second.
+
+        Send our hash if it is due. If this node has asked all members for their hashes (an inquiry) and the wait has
+        timed out, compare the hashes received so far.
+        """
         now_s = self._monotonic()
         interval_s = SEND_IDLE_S if self._sent_index == self._applier.index else SEND_S
         if now_s - self._sent_s >= interval_s:

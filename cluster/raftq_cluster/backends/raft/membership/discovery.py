@@ -6,9 +6,11 @@ the nodes that it knows for their member lists. Three things may have happened:
 1. This node was removed. Members do not connect to a removed node, so it learns that only by asking. It then stops.
 2. Nodes have joined, and one of them is the leader or needs this node's vote. This node must accept their connections,
    so it keeps the newer lists for ``peer_check.known_peers``.
-3. Members have moved. A hint is a member's address from outside the log: from ``--initial-cluster``, ``--join`` or a
-   newer list. Hints can be out of date too, so each search ends by switching from the log's addresses to the hints, or
-   back. The last choice stays while there is a leader. The handshake checks which node listens at an address.
+3. Members have new addresses. So this node also tries *hints*: addresses from ``--initial-cluster``, ``--join`` or a
+   newer member list.
+
+Hints can be out of date too. So after each search, the node switches between the hints and the addresses in its log,
+until it has a leader. Trying a wrong address is safe, because the handshake checks which node has answered.
 """
 
 import asyncio
@@ -72,7 +74,7 @@ class PeerDiscovery:
         self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
         """The newest committed list that a member has reported; at first, the list with which this node started."""
         self.uncommitted_members = NO_CONFIGURATION
-        """The nodes in the member lists that were reported as not committed, and the newest such list's log index.
+        """All nodes from the uncommitted member lists that peers have reported, with the log index of the newest list.
 
         This node must accept these nodes as peers, because one of them may be the only node that can win an election.
         The value comes from the last search that found an uncommitted list.

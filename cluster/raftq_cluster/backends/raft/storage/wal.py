@@ -223,7 +223,7 @@ class WriteAheadLog:
     def oldest_segment_end(self) -> int | None:
         """Return the last index in the oldest segment, or None if there is only one segment.
 
-        Compaction must pass this index to free the segment.
+        The segment can be deleted only after the log has been compacted beyond this index.
         """
         segments = self._contents.segments
         return segments[0].top_index if len(segments) > 1 else None
@@ -345,9 +345,10 @@ class WriteAheadLog:
         self._writer.commit_index = max(self._writer.commit_index, index)
 
     def mark(self) -> None:
-        """Make the next flush record how far the log is synced. Call this after a second without writes.
+        """Add a MARK record to the next flush, if needed. The record says how far the log is synced.
 
-        Without such a MARK record, recovery could mistake damage in the last synced entries for a torn write.
+        Call this after a second without writes. Without the record, recovery could mistake damage in the last synced
+        entries for a torn write.
         """
         self._writer.mark()
 

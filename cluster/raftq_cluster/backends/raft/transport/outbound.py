@@ -73,12 +73,12 @@ _FAILURES: Final = (OSError, ValueError, PeerError, StartError)
 def _is_relayed(dialed: str, advertised: str) -> bool:
     """Return whether a local proxy has relayed the connection.
 
-    ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
-    The connection counts as relayed if both are loopback addresses, but their ports differ.
+    This guards against eavesdropping. While a node is down, any local user can listen on its port, relay connections to
+    another node, and read the traffic.
 
-    While a node is down, any local user can listen on its port, relay connections to another node, and read the
-    traffic. Other hosts are not checked, because port forwarding can be legitimate there, and TLS prevents
-    eavesdropping.
+    ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
+    The connection counts as relayed if both are loopback addresses, but their ports differ. Connections to other hosts
+    are not checked, because they may use legitimate port forwarding, and TLS protects them.
     """
     host, _, port = dialed.rpartition(":")
     advertised_host, _, advertised_port = advertised.rpartition(":")
@@ -284,7 +284,8 @@ class Connector:
         identity: returns this node's identity, for the hello.
         advertised: returns the address at which other nodes reach this one.
         context: returns the TLS context, or None to connect without TLS.
-        reason_to_refuse: returns why the expected member must not be used, or "". A reason fails the attempt.
+        reason_to_refuse: checks the identity of the member that was dialed. Returns a reason to refuse the connection,
+            or "" to allow it.
         trust: how a peer must authenticate.
     """
 
