@@ -1,8 +1,10 @@
 """Resources that the jobs in a worker process share, such as a connection: opened on first use, closed at exit.
 
-Each resource opens in an empty ``contextvars.Context``. Otherwise a connection pool's background tasks would log and
-trace as the job that opened it. It also opens in its own thread or asyncio task, so that a job's timeout or
-cancellation ends only that job's wait.
+A resource is isolated from the job that happens to use it first:
+
+- The resource opens in an empty ``contextvars.Context``. Otherwise the logs and traces of, say, a connection pool's
+  background tasks would be attributed to that job.
+- The resource opens in its own thread or asyncio task. If the job times out or is cancelled, the opening continues.
 """
 
 import asyncio
@@ -22,7 +24,8 @@ from raftq.worker.exceptions import FatalWorkerError
 
 T = TypeVar("T")
 
-# How often a job checks whether a resource has opened. It polls, because a wait for a lock cannot be interrupted.
+# How often a waiting job checks whether a resource is open yet. The job polls, because a job that is blocked on a lock
+# could not be interrupted.
 POLL_S: Final = 0.01
 
 _log = logging.getLogger("raftq.worker")
@@ -90,7 +93,7 @@ class AsyncResource(Generic[T]):
         self._name = getattr(function, "__name__", "")
 
     def __call__(self) -> Coroutine[Any, Any, T]:
-        """Return a coroutine for the resource, which opens it on the first call.
+        """Return a coroutine that gives the resource when awaited. The resource is opened on first use.
 
         Raises:
             MisuseError: the caller is not an ``async def`` job.

@@ -1,14 +1,18 @@
 """Share a worker's claims and the deadlines of its running functions with its supervisor process.
 
 A function that blocks the event loop or holds the GIL keeps its worker from enforcing any timeout, and from reporting
-the problem. Each function with a timeout therefore has a row in memory that the supervisor shares. A coroutine also
-marks its row while it executes, and so do the tasks that it creates. The mark shows which function blocks the loop.
-There is no such mark for the GIL. So the supervisor can tell which function holds the GIL only if the worker runs just
-one function.
+the problem. So that the supervisor can step in, the worker keeps two tables in shared memory.
 
-Each claimed task has a row too, which outlives the worker. The supervisor passes the rows of a dead worker to another
-worker, because only workers know the retry policies. If no worker is left, the leases expire. With the rows and the
-``Login``, the supervisor can also renew the leases of a worker that is too busy to do so.
+The first table has a row for each running function that has a timeout. The worker also records which of these functions
+the event loop is executing, so the supervisor can tell which one blocks the loop. An asyncio task counts as part of the
+function that created it. Nothing records which function holds the GIL, so the supervisor knows that only if the worker
+runs just one function.
+
+The second table has a row for each claimed task. The supervisor uses it in two cases:
+
+- If the worker dies, the supervisor passes the rows to another worker, because only workers know the retry policies. If
+  no worker is left, the leases expire.
+- If the worker is too busy to renew its leases, the supervisor renews them, using the worker's ``Login``.
 """
 
 import asyncio
@@ -45,9 +49,10 @@ SIZE_BYTES: Final = _ROWS_AT + MAX_ROWS * _ROW.size
 
 
 class Limit(NamedTuple):
-    """The timeout of a running function, with the task and the claim that it runs for.
+    """The timeout of a running function.
 
-    If the function is a workflow step, ``step`` is a text of up to 100 bytes that identifies the attempt.
+    ``task_id`` is the task that the function works on, and ``claims`` is that task's claim count. If the function is a
+    workflow step, ``step`` is a text of up to 100 bytes that identifies the attempt.
     """
 
     task_id: str
@@ -118,7 +123,10 @@ class SharedState:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether the supervisor is at its process limit, and so cannot replace this worker if it stops claiming."""
+        """Whether the supervisor is at its process limit.
+
+        If this worker then stops claiming tasks, the supervisor has no room for an extra worker to take its place.
+        """
         return bool(self._header[_IS_CROWDED])
 
     @is_crowded.setter
@@ -207,11 +215,11 @@ class SharedState:
         return row
 
     def start_claim(self, row: int) -> None:
-        """Note that the handler of a claim starts."""
+        """Mark the claim in ``row`` as started: the worker is starting the task's handler."""
         self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size] = True
 
     def remove_claim(self, row: int) -> None:
-        """Free a row from :meth:`add_claim`."""
+        """Remove a claim. ``row`` is the index that :meth:`add_claim` returned for it."""
         if row:
             # Set the length of the task id to 0, which marks the row as free.
             self._memory[_CLAIMS_AT + row * _CLAIM_ROW.size + 1] = 0
@@ -245,9 +253,10 @@ class SharedState:
         return death
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Install a task factory that tells the supervisor whose timeout applies if an asyncio task blocks the loop.
+        """Install a task factory that links each asyncio task to the function that created it.
 
-        When a function with a timeout creates an asyncio task, the factory attributes the task to that function.
+        If such a task blocks the event loop, the supervisor can then apply that function's timeout. Tasks are linked
+        only to functions that have a timeout.
         """
 
         def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Build the commit with which a worker gives up its claim on a workflow. Pure.
+"""Build the commit with which a worker gives up its claim on a workflow. No I/O.
 
 The commit makes the workflow sleep, wait for a worker with compatible code, end, or restart.
 """
@@ -155,8 +155,9 @@ class Endings:
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}{advice}"),
             reason_code="incompatible",
-            # A task that has run as a plain job must not start again as a workflow. The count of expired leases may be
-            # the only evidence of that run. So preserve the count, which releasing the task would reset.
+            # A task that has run as a plain job must not start again as a workflow, which would repeat the work. Its
+            # count of expired leases may be the only sign that it has run. Releasing the task normally resets that
+            # count, so preserve the count for the next worker to see.
             expired_leases=task.expired_leases if is_started_job(task) else None,
             status=wire.Waits(problem=problem),
         )
@@ -200,9 +201,12 @@ class Endings:
         return self.cancelled(machine.cancel_reason or ON_REQUEST)
 
     def _fail(self, machine: WorkflowMachine, error: BaseException, now_ms: int) -> Completion:
-        """Dead-letter a failed workflow. If it is a child, the cluster ends it instead.
+        """Return the commit that moves a failed workflow to its dead-letter queue.
 
-        The commit appends a final journal entry, which lists the failed steps and children that a requeue would retry.
+        If the workflow is a child, the cluster ends it instead of dead-lettering it.
+
+        The commit also appends a final journal entry. That entry lists the failed steps and children to run again if
+        the workflow is requeued.
         """
         task = self._task
         failure = machine.failure(error)
@@ -238,8 +242,8 @@ class Endings:
     def _restart(self, machine: WorkflowMachine, call: Insert, now_ms: int) -> Completion:
         """Return the commit that restarts the workflow with the arguments of ``call`` and a new journal.
 
-        A client may be about to read ``flow.progress`` if the workflow has just answered that client's update. So the
-        task keeps its progress until the next claim.
+        The old run's ``flow.progress`` stays on the task until the next claim. If the workflow has just answered a
+        client's ``update()`` call, that client may still need to read the progress.
         """
         of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(self._task.job_header, *of_old_run)

@@ -1,12 +1,15 @@
-"""The handler and the shard rule of each verb in ``raftq.wire.verbs``. HTTP and the text protocol share them.
+"""Define how each verb in ``raftq.wire.verbs`` is handled, and in which shards, for HTTP and the text protocol.
 
-A verb is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
-document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
-submit many requests in one batch. A compound verb does the same with several independent operations. An operation goes
-to the shard that its queues and ids select. Every other verb is an async verb. It has a coroutine function, ``run``,
-and a rule that says in which shards it runs (``shard_rules``).
+A verb is a kind of request, such as ``claim``. There are three types of verb:
 
-The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, and ``responses`` has ``render``.
+- An ``OperationVerb`` has two functions. ``build`` turns the request into one operation, and ``render`` turns the
+  operation's outcome into a reply. Both are synchronous, so that a server can submit many requests in one batch. The
+  queues and ids in the operation determine its shard.
+- A ``CompoundVerb`` is similar, but turns the request into several independent operations.
+- An ``AsyncVerb`` has a coroutine function, ``run``, and a rule that selects the shards to run in (``shard_rules``).
+
+The ``run`` functions are in this module, named after their verbs. The ``build`` functions are in ``requests``, and the
+``render`` functions are in ``responses``.
 """
 
 import asyncio
@@ -146,7 +149,11 @@ Verb: TypeAlias = OperationVerb | CompoundVerb | AsyncVerb
 
 
 def is_forwarded(verb: Verb) -> bool:
-    """Return whether a verb can be forwarded to another shard: it has a ``Forward`` rule, or supports dry runs."""
+    """Return whether requests of this verb can be forwarded to another shard.
+
+    An ``AsyncVerb`` needs a ``Forward`` rule. Any other verb qualifies if it supports dry runs, because a dry run is
+    forwarded like a read.
+    """
     if isinstance(verb, AsyncVerb):
         return isinstance(verb.shards, Forward)
     return "dry_run" in verb.request.__struct_fields__
@@ -180,8 +187,8 @@ async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool
 
 
 async def _query(service: ServiceApi, verb: Verb, document: Any) -> Result:
-    # Besides checking the token, this call refreshes its permissions. They must be current, because they are sent along
-    # if the request goes to another shard.
+    # This call checks the client's token, and also refreshes the client's permissions. The permissions must be current,
+    # because they are sent along if the request goes to another shard.
     service.check_token()
     check_group(getattr(document, "group", "") or "")
     if service.shards is not None:
@@ -337,8 +344,8 @@ async def _task(service: ServiceApi, document: wire.TaskRequest) -> Result:
     query = _one_task(document.id, omit_values=False)._replace(
         max_value_bytes=document.max_value_bytes
     )
-    # With ``while_in``, the client waits for the task to leave that queue. So watch only for changes of state, and
-    # ignore changes of the task's value.
+    # If ``while_in`` names a queue, the client waits for the task to leave that queue. It is then enough to wake up
+    # when the task is claimed, retried, moved or deleted, which is what "state" selects.
     watch: Watch = "state" if document.while_in else "any_change"
     answer = await _long_poll(service, query, document, watch, partial(_is_newer, document))
     row = _only_row(answer, document.id)

@@ -18,8 +18,8 @@ import msgspec
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.rules import FIRST
 
-# A no-op has no payload. It follows a time without a working leader, in which workers could not renew their leases. So
-# applying a no-op extends the leases.
+# A no-op has no payload. It is written after the cluster has been without a working leader. Workers could not renew
+# their leases during that gap, so applying a no-op extends the leases.
 NOOP: Final = 0x01
 CONFIG: Final = 0x10  # the entry contains the complete member list
 # A PROPOSALS entry has the id (``Origin``) of each proposal, and then the encoded operations.

@@ -37,15 +37,15 @@ def _random() -> Random:
 
 
 async def _no_ports() -> None:
-    """Do nothing. This is the default for ``NodeEnvironment.try_ports``, which checks that the ports are free."""
+    """Skip the check that the node's ports are free. This is the default for ``NodeEnvironment.try_ports``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeEnvironment:
-    """The settings of a node, and its disk, threads, time, random numbers and network, which tests replace.
+    """A node's settings, and the dependencies that tests replace: disk, threads, time, random numbers and network.
 
-    ``try_ports`` is called before a new data directory gets an identity. It raises ``StartError`` if the node's servers
-    cannot listen on their ports, so that such a start leaves no identity behind.
+    ``try_ports`` raises ``StartError`` if the node's servers cannot listen on their ports. It is called early, so that
+    a port conflict fails the start before the node writes its identity to a new data directory.
     """
 
     files: Files = field(default_factory=DiskFiles)

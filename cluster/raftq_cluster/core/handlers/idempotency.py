@@ -1,4 +1,4 @@
-"""Run an operation at most once for its idempotency key.
+"""Run an operation at most once for its idempotency key. ``tables/idempotency`` describes the keys.
 
 A client that gets no response retries its request with the same key. So the first outcome is stored under the key, with
 a fingerprint, which is a hash of the request. A later request with that key is not run:
@@ -7,9 +7,8 @@ a fingerprint, which is a hash of the request. A later request with that key is 
   caller still holds.
 - If it has another fingerprint, it is refused.
 
-Error texts are not stored with an outcome, because tracebacks would fill the table. A replay copies each text from the
-retried request. If the request has no text, the replay copies it from the task, unless the task has changed since.
-``tables/idempotency`` describes the keys.
+A stored outcome omits the tasks' error texts, because tracebacks would take too much space. To answer a retry, each
+text is restored from the retried request, or else from the task if that task is still unchanged.
 """
 
 from collections.abc import Callable, Sequence
@@ -64,8 +63,8 @@ def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -
     """Handle a request whose idempotency key is in use: replay the outcome, or refuse if the request differs."""
     if record.fingerprint_and_token[:FINGERPRINT_BYTES] != op.header_of(operation).fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
-    # Mark a claim as retried, because its client gets the tasks now. Without the mark, ``leases.withdraw`` could
-    # release these tasks on the grounds that the client's first connection has closed.
+    # Mark a claim as retried. Otherwise, if the connection of the first attempt has closed, ``leases.withdraw``
+    # could release the claimed tasks, even though this retry delivers them to the client.
     if record.outcome_kind == CLAIMED:
         state.keys.mark_replayed(key)
     outcome = record.outcome()
@@ -77,7 +76,7 @@ def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -
 
 
 def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome:
-    # ``Settled`` answers a request of the TaskQ protocol. Its responses show no error text, so none is restored.
+    # A ``Settled`` outcome needs no error text: it is for the TaskQ protocol, whose responses do not include one.
     if isinstance(outcome, Settled):
         return Settled(outcome.row._replace(err=""))
     if isinstance(outcome, Renewed):
@@ -96,9 +95,10 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
 
 
 def _sent_error(change: op.Change) -> str | None:
-    """Return the error text that a change sets, or None.
+    """Return the error text that a change sets on its task, or None.
 
-    A cancellation gives None, because the error text is ignored if the cancelled task is a started workflow.
+    For a cancellation, the result is always None. Its text does not always end up on the task: the text is ignored if
+    the task is a workflow that has started.
     """
     return None if op.ChangeOptions(*change[CHANGE_OPTIONS]).cancel else op.Change(*change).err
 
@@ -106,10 +106,10 @@ def _sent_error(change: op.Change) -> str | None:
 def _with_errors(
     state: State, rows: Sequence[TaskRow], sent: Sequence[str | None]
 ) -> tuple[TaskRow, ...]:
-    """Restore the error texts of rows from a stored outcome, which records only whether a row had an error.
+    """Fill in the error texts of ``rows``. The rows come from a stored outcome, which only flags which rows had one.
 
-    A text comes from ``sent``, the request's error texts by position. If the request set none, the text comes from the
-    task, provided that the task has not changed since.
+    ``sent[i]`` is the text that the request set for ``rows[i]``. If the request set no text for a row, the task's
+    current error is used, provided that the task is still at the row's version.
     """
     completed = list(rows)
     for position, row in enumerate(rows):
@@ -125,8 +125,8 @@ def _with_errors(
 def _still_held(state: State, claimed: Claimed) -> ClaimReplayed:
     """Return those tasks of an earlier claim that are unchanged, and whose lease has not expired.
 
-    The rows come from the current tasks, because stored outcomes have no values. ``modified`` is set to now, because
-    callers use ``at - modified`` as the remaining lease time.
+    The tasks are read from the current state, because the stored outcome omits their values. Each is returned with its
+    ``modified`` field set to now. Callers subtract that field from the end of the lease (``at``) to get the time left.
     """
     tasks = [state.tasks.get(row.id) for row in claimed.tasks]
     pairs = zip(tasks, claimed.tasks, strict=True)

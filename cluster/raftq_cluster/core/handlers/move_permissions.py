@@ -1,15 +1,18 @@
 """Require extra permissions for moving a task between queues.
 
-Every move needs ``delete`` on the source queue and ``insert`` on the destination (see ``authorization``). But a moved
-task keeps its data and its links to other tasks. So a move to the queue of another function needs more:
+Every move needs the ``delete`` permission on the source queue, and ``insert`` on the destination (see
+``authorization``). That is not always enough, because a moved task keeps its data and its links to other tasks.
 
-- If the task keeps its value, error or other data: ``read`` or ``claim`` on the source.
+Each job function has a work queue, a dead-letter queue and a done queue. Moving a task to the queues of a different
+function also needs these permissions:
+
+- If the task keeps its value, error or other data: ``read`` or ``claim`` on the source. A workflow needs ``read``.
 - If the task is *linked* (it has logs, a key, a parent or dependents): ``change`` on the source.
 - If the task has logs or a parent: ``read`` and ``change`` on the destination.
 - If the task keeps its value and enters a queue of an app: ``read`` and ``change`` on the destination.
 
-Those rules do not apply among the work, dead-letter and done queues of one function, as in a requeue. Such a move needs
-``change`` in these cases:
+A move between the queues of one function, such as a requeue, is exempt from those rules. It needs the ``change``
+permission in these cases:
 
 - It ends a child task, dead-letters the child, or gives the child an error.
 - It replaces the value, job header or result of a linked task, unless that task is a job that has ended.
@@ -39,7 +42,10 @@ _TRUSTED: Final = (CHANGE, READ)
 
 
 class Facts(NamedTuple):
-    """The lookups that the permission rules need. ``is_declared`` takes a work queue, and the others a task id."""
+    """The lookup functions that the permission rules need.
+
+    Each takes a task id, except ``is_declared``, which takes the name of a work queue.
+    """
 
     row: Callable[[str], TaskRow | None]
     has_logs: Callable[[str], bool]
@@ -87,12 +93,15 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
     for id_, _, _ in modify.deletes:
         row = facts.row(id_)
         is_by_holder = row is not None and row.claimant == (modify.claimant or op.ANONYMOUS)
-        # A task with an output stream is kept after its holder deletes it, so its dependents can still read its result.
+        # Dependents could read the result if the task has logs. One of the logs may be an output stream, and a task
+        # with a stream is kept even after its worker deletes it.
         is_read = facts.has_logs(id_) and facts.has_dependents(id_)
         if row is not None and is_by_holder and (is_read or owes_outcome(row.optional)):
             yield id_, CHANGE, row.queue
-    # Changing a dead letter's journal needs ``change`` on its work queue. So does changing its value, if the task
-    # has logs or is being cancelled. After a requeue or a cancellation, that queue's workers would act on the new data.
+    # A requeue or a cancellation can send a dead letter back to its work queue, whose workers then act on its data. So
+    # these edits of a dead letter need the ``change`` permission on that work queue:
+    # - editing its journal;
+    # - replacing its value, if the task has logs or is being cancelled.
     inserted = {insert[INSERT_ID]: insert[INSERT_QUEUE] for insert in modify.inserts}
     for id_ in dict.fromkeys(rewritten):
         row = facts.row(id_)
@@ -122,8 +131,8 @@ def _of_move(
     ):
         yield CHANGE, destination
     if stays or (_is_return(row, destination) and not change.err):
-        # Rewriting a linked task needs the permission ``change``. A job that has ended is exempt, because even an
-        # ordinary requeue rewrites the job's header, to remove the outcome.
+        # If a task has logs, a key, a parent or dependents, replacing its data needs the ``change`` permission. A job
+        # that has ended is exempt, because even an ordinary requeue rewrites the job's header, to remove the outcome.
         may_be_rewritten = is_done_queue(row.queue) and row.kind != WORKFLOW
         is_rewritten = is_linked and op.rewrites(change) and not may_be_rewritten
         if is_rewritten or (is_child and (change.err or role_of(destination) != "work")):
@@ -131,9 +140,9 @@ def _of_move(
     else:
         if is_linked or (row.kind and is_done_queue(destination)):
             yield CHANGE, row.queue
-        # A task that moves into an app's queue with its old value may carry a job header, which the app's workers
-        # trust. The header may be on disk, where it cannot be inspected. So assume that there is a header, and require
-        # the permissions in ``_TRUSTED``.
+        # An app's workers trust job headers, so moving a job header into an app's queue needs the ``_TRUSTED``
+        # permissions. A header may be on disk, where this code cannot see it. So assume that the task has a header
+        # whenever the move keeps the task's value.
         if has_logs or is_child or (keeps_value and _enters_app(row, destination, facts)):
             yield from [(permission, destination) for permission in _TRUSTED]
         if gets_logs or (has_logs and row.kind == WORKFLOW):
@@ -144,7 +153,10 @@ def _of_move(
 
 
 def _is_return(row: TaskRow, destination: str) -> bool:
-    """Return whether a task returns to its work queue from a dead-letter queue of the same prefix."""
+    """Return whether a move takes a dead letter back to the work queue in which it failed.
+
+    The names of both queues must also have the same first segment, such as ``mail`` in ``mail/out``.
+    """
     is_home = destination == row.origin and role_of(destination) == "work"
     return is_home and prefix_of(destination) == prefix_of(row.queue)
 
@@ -160,9 +172,10 @@ def _enters_app(row: TaskRow, destination: str, facts: Facts) -> bool:
 
 
 def may_set_origin(state: State, grants: Grants, row: TaskRow, destination: str) -> bool:
-    """Return whether a move that sets an error may set ``origin``, which makes the task a dead letter.
+    """Return whether a client with ``grants`` may turn a task into a dead letter in ``destination``.
 
-    After False, the move still succeeds, but the task arrives as an ordinary task with that error. Refusing the move
+    A task that is moved with an error normally becomes a dead letter: its ``origin`` field is set. If this function
+    returns False, the move still succeeds, but the task arrives as an ordinary task with that error. Refusing the move
     would break EntroQ's clients, which send a task's last error with every change.
     """
     stays = work_queue_of(destination) == work_queue_of(row.queue)

@@ -1,9 +1,8 @@
-"""The deadlines of one client: to send a token, to complete a large request, to read its replies, and to close.
+"""Track one client's deadlines: to send a token, to complete a large request, to read its replies, and to close.
 
-Requests and replies do not move the deadlines, because that would slow down every request. Instead, a periodic check,
-the sweep, reports the sizes of the connection's buffers. The client has made progress if more of a request has
-arrived since the last sweep, or if fewer replies are unread. A connection lingers when it has written its last reply
-and waits for the client to close. Pure.
+Updating the deadlines on every request and reply would be slow. Instead, the server periodically reports the sizes of
+the connection's buffers. A deadline is extended if the client has made progress since the last report: more of a
+request has arrived, or fewer replies are unread. This module does no I/O.
 """
 
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts

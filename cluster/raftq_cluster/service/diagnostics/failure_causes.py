@@ -1,4 +1,4 @@
-"""Explain one error: what its tasks have in common.
+"""Help to explain an error, by finding what the tasks that failed with it have in common.
 
 A *trait* is something that tasks can share: a field of their value, their group, or the worker, host or release that
 ran them. A trait is reported if at least half of the failed tasks have it, and other tasks of the queue have it
@@ -104,7 +104,8 @@ def failure_documents(
 ) -> list[diagnosis.Failure]:
     """Convert ``Failure`` rows to response documents.
 
-    A document's ``first`` is when the error began. It is the same time that the list of problems shows as ``since``.
+    A document's field ``first`` is the time at which the error began. A ``problems`` response has the same time in
+    its field ``since``.
     """
     documents = [convert(failure._asdict(), diagnosis.Failure) for failure in failures]
     if retried:
@@ -209,7 +210,7 @@ def _count(tasks: Iterable[Traits]) -> Counter[Trait]:
 
 
 def _excess(trait: SharedTrait) -> float:
-    """Return the fraction of the failed tasks that have a trait, minus the fraction of the other tasks."""
+    """Return how much more common a trait is among the failed tasks than among the others: 90 % and 20 % give 0.7."""
     other_fraction = trait.others / trait.others_of if trait.others_of else 0.0
     return trait.tasks / trait.of - other_fraction
 

@@ -35,7 +35,7 @@ EVENTS_GONE: Final = "events_gone"
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 COUNTS: Final = KINDS.index("counts")
 _ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
-COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
+COUNTS_POLL_S: Final = 1.0  # how often a waiting reader checks for new per-second statistics
 # A search runs in short time slices. One slice decodes about this many bytes of events, which takes 1 to 2 ms.
 SCAN_BYTES: Final = 32 * 1024
 # A reader with more unread log entries than this counts as far behind, and ``ReaderScheduler`` gives it a lower
@@ -55,7 +55,7 @@ class _Scan(NamedTuple):
 
     found: _EventsWithCursors
     cursor: Cursor  # where the next slice begins
-    is_end: bool  # whether the search has reached the end of the window
+    is_end: bool  # whether the search has reached the newest event
 
 
 class EventFilter(NamedTuple):
@@ -95,10 +95,10 @@ class EventView:
 
     Args:
         feed: stores the events.
-        now_ms: returns the log's time.
+        now_ms: returns the current time, by the clock that stamps log entries.
         latest_index: returns the index of the last log entry that is certainly committed.
-        grants: the client's permissions; None: it can read everything.
-        tenant: the name of its token, see ``service.quotas.tenants``.
+        grants: the client's permissions, or None if the client may read everything.
+        tenant: the name of the client's token, see ``service.quotas.tenants``.
     """
 
     def __init__(
@@ -153,11 +153,12 @@ class EventView:
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
 
-        Events of the kind ``counts`` (statistics for one second) do not count against the request's ``limit``. The node
+        Events of the kind ``counts`` (statistics for one second) are exempt from the request's ``limit``. The node
         keeps only the latest ``rates.MAX_SECONDS`` of them, so there are few.
 
         Raises:
-            Refusal: ``events_gone``; ``too_busy``; ``unavailable``: it would have to wait during an outage.
+            Refusal: ``events_gone`` if the request's cursor is too old or lies beyond the log; ``too_busy``;
+                ``unavailable`` if the request would have to wait for new events during an outage.
         """
         event_filter = filter_of(request)
         cursor = self.start_cursor(request.after)
@@ -349,8 +350,8 @@ class EventView:
         return found
 
     def _shows_counts_of(self, queue: str, prefixes: tuple[str, ...]) -> bool:
-        # ``OTHERS`` is the total of the queues without their own counts. Hide it, because it can include queues outside
-        # the client's permissions or filter.
+        # ``OTHERS`` is a pseudo-queue that sums up all queues that are not listed by name. Hide it, because the sum can
+        # include queues outside the client's permissions or filter.
         if queue == OTHERS:
             return False
         is_wanted = not prefixes or queue.startswith(prefixes)
@@ -358,7 +359,7 @@ class EventView:
 
 
 def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
-    """Return the event without the parts that these permissions do not allow to read; None if all of it is hidden."""
+    """Return the event with only the parts that ``grants`` lets the client read; None if nothing is readable."""
     if event.kind in _SETTINGS:
         return event if overlaps(grants, READ, event.queue) else None
     queue = event.queue if allows(grants, READ, event.queue) else ""

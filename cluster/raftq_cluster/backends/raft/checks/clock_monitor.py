@@ -1,13 +1,15 @@
-"""Keep nodes with a wrong clock from becoming the leader, and set a follower's log time to the leader's.
+"""Keep nodes with a wrong clock from becoming the leader, and pass the leader's time on to the followers.
 
-A node whose clock is off, or not yet compared, does not campaign. A leader whose clock is off transfers leadership to a
-voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node campaigns whatever its clock shows.
-``clock_offsets`` decides which clocks are off.
+``clock_offsets`` compares the nodes' clocks, and calls a clock *off* if it disagrees with the majority. The rules are:
 
-*Log time* is the clock with which the leader stamps log entries. A node's log time is *established* if it comes from a
-leader, directly or through other peers. At first, a node takes its log time from its own wall clock, which may be
-wrong. If the node became the leader with that time, leases and idempotency keys could expire early. So the node first
-adopts the established log time of a peer.
+- A node does not campaign if its clock is off, or has not been compared yet.
+- A leader whose clock is off transfers leadership to a voter whose clock is ok.
+- After ``LEADERLESS_S`` without a leader, a node campaigns whatever its clock shows.
+
+*Log time* is the clock with which the leader stamps log entries. A starting node takes its log time from its own wall
+clock, which may be wrong. If the node became the leader with that time, leases and idempotency keys could expire early.
+So the node first adopts a peer's log time, provided that this time came from a leader, directly or through other peers.
+Such a log time is called *established*.
 """
 
 import logging
@@ -31,7 +33,8 @@ _log: Final = logging.getLogger(__name__)
 # After this long without a leader, a voter may campaign even if its clock is wrong. This is three to six election
 # timeouts, so the nodes with good clocks get to try first.
 LEADERLESS_S: Final = 3.0
-# The default for the largest allowed difference between clocks. A leader change shortens a lease by at most this.
+# The default for the largest allowed difference between the nodes' clocks. If a new leader's clock is ahead of the old
+# leader's, leases can end early by at most this much.
 MAX_SKEW_MS: Final = 500
 # The leader logs an error if the time that it stamps on log entries differs from its wall clock by more than this.
 MAX_LOG_TIME_OFF_MS: Final = 10_000
@@ -161,8 +164,8 @@ class ClockMonitor:
             if ahead_ms > 0:
                 direction, effect = "ahead of", "early"
             else:
-                # Advise restarting all nodes: a starting node resets log time to its wall clock, but only if no running
-                # peer passes on the old log time.
+                # Restarting one node does not help, because that node would adopt the wrong time from its peers again.
+                # Only if all nodes stop does the log's time start afresh from a wall clock.
                 direction = "behind"
                 effect = "late; to fix that, stop all nodes and start them again"
             _log.error(

@@ -43,10 +43,11 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # At most this many old log entries are kept for a lagging follower, to limit the memory that they use.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# A snapshot is also due when a restart would take long to replay the log. The estimate is the time spent applying
-# entries since the last snapshot. It must be at least ``REPLAY_S``. It must also be at least ``REPLAY_RATIO`` times as
-# long as writing that snapshot (``scripts/bench restart``). CPU time is measured, so a busy or suspended machine takes
-# no extra snapshots.
+# A snapshot is also due when a restart would take too long to replay the log (``scripts/bench restart``). The replay
+# time is estimated as the time spent applying entries since the last snapshot. It is too long once it reaches both:
+# - ``REPLAY_S`` seconds;
+# - ``REPLAY_RATIO`` times as long as the last snapshot took to write.
+# These are CPU times, so that a busy or suspended machine takes no extra snapshots.
 REPLAY_S: Final = 1.0
 REPLAY_RATIO: Final = 4
 # The assumed write speed, for estimating the cost of a snapshot that this process did not write itself.
@@ -54,18 +55,17 @@ WRITE_BYTES_PER_S: Final = 100 << 20
 # A stopping node takes a snapshot only if that saves at least this much time, compared with replaying the log at the
 # next start.
 MIN_SAVED_S: Final = 0.5
-# A snapshot is also due when it is cheap, compared with the operations applied since the last snapshot. Cheap means
-# that it adds only a few percent to their CPU time (``scripts/bench restart``). The required number of operations is
-# the sum of:
+# A snapshot is also due when it is cheap: it costs only a few percent of the CPU time of the operations since the last
+# snapshot (``scripts/bench restart``). That is assumed once the number of these operations reaches the sum of:
 # - a fixed minimum;
 # - a few operations per record (task or idempotency key);
 # - one operation per ``CHEAP_BYTES_PER_OPERATION`` bytes of state.
 MIN_CHEAP_OPERATIONS: Final = 10_000
 CHEAP_OPERATIONS_PER_RECORD: Final = 4
 CHEAP_BYTES_PER_OPERATION: Final = 400
-# A snapshot is normally due when the log outgrows the last snapshot. If task values are in separate files, the snapshot
-# is small but no cheaper to write. So the log may then grow to this multiple of the snapshot's size, capped at the
-# total size of those values.
+# A snapshot is normally due when the log outgrows the last snapshot. If task values are in separate files, that would
+# happen too often: the snapshot is then small, but takes no less work to write. In that case, the log may grow to this
+# multiple of the snapshot's size, or to the total size of those values, whichever is less.
 MAX_LOG_RATIO: Final = 8
 # A snapshot is due when it might free 1/RECLAIM_RATIO of the bytes in value files.
 RECLAIM_RATIO: Final = 4
@@ -79,8 +79,8 @@ SLICE_BYTES: Final = 1 << 20
 SYNC_BYTES: Final = 8 << 20
 # The delay before the next attempt, after a snapshot has failed because the disk was full.
 RETRY_S: Final = 30.0
-# Two constants for estimating the size of a snapshot. A task takes ``TASK_BYTES``, plus its value and error text. An
-# idempotency key takes the fraction ``KEY_SHARE`` of its size in memory.
+# Two constants for estimating the size of a snapshot. Each task adds ``TASK_BYTES``, plus its value and error text.
+# Each idempotency key adds its in-memory size multiplied by ``KEY_SHARE``.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
 # Each task reserves this much disk space, so that it can be finished on a full disk. Finishing a task uses space before
@@ -111,9 +111,9 @@ class CompactionLimits(NamedTuple):
     bytes_kept: int = 8 << 20  # the limit on the total size of the ``entries_kept`` entries
     # Replaces ``bytes_kept`` while a lagging follower still needs the entries.
     bytes_lagging: int = 64 << 20
-    # After a lagging follower has received a whole snapshot, it needs the later log entries. So the log may also keep
-    # old entries for it, up to this multiple of the state's size. That is enough if the transfer is faster than clients
-    # write. This allowance does not apply on a nearly full disk.
+    # The log may exceed ``bytes_lagging`` for a lagging follower, up to this multiple of the state's size, unless the
+    # disk is nearly full. A follower that receives a snapshot also needs the entries written during the transfer. Those
+    # entries fit within this limit if the snapshot is sent faster than clients write new data.
     lagging_ratio: int = 2
     # On a nearly full disk, a snapshot is taken early, once the log has grown by this much. Compacting less would not
     # free a whole segment file.
@@ -126,10 +126,11 @@ class CompactionLimits(NamedTuple):
 class Compactor:
     """Takes the snapshots of one node, one at a time, and compacts its log.
 
-    Calls ``fail`` with an error message if the disk fails or the state cannot be written; the node must then stop.
-    The applier must still hold the state of the snapshot from which the node started. Pass that snapshot's size as
-    ``last_bytes``. The callback ``needed_from`` returns the lowest log index that a follower may still need, or None if
-    there is no such index.
+    Create the compactor after the node has loaded its snapshot at startup, and before it applies any log entry. Pass
+    that snapshot's size as ``last_bytes``. There are two callbacks:
+
+    - ``fail`` gets an error message if the disk fails or the state cannot be written. The node must then stop.
+    - ``needed_from`` returns the lowest log index that a follower may still need, or None if there is no such index.
     """
 
     def __init__(
@@ -211,7 +212,10 @@ class Compactor:
             self._awaited = None
 
     def discard_log(self, index: int) -> None:
-        """Discard the entries up to ``index`` that the last snapshot covers, unless a follower still needs one."""
+        """Discard the log entries up to ``index``, or up to the last snapshot if that comes first.
+
+        Do nothing if a follower still needs any of these entries.
+        """
         log = self._wal.memory
         needed = self._needed_from()
         index = max(min(index, self._last_index), log.base_index)
@@ -220,7 +224,10 @@ class Compactor:
             self._kept_bytes = sum(log.sizes(log.first_index, max(index, self._last_index) + 1))
 
     def tick(self, disk_free_bytes: int) -> None:
-        """Begin a due snapshot, even on an idle node, and delete unneeded files. Called at least once a second."""
+        """Begin a snapshot if one is due, and delete unneeded files.
+
+        Called at least once a second, even on an idle node.
+        """
         left_bytes = self.task_capacity_bytes(disk_free_bytes)
         self._is_disk_low = left_bytes < 2 * self._limits.min_disk_free_bytes
         self._is_disk_exhausted = left_bytes < self._limits.min_disk_free_bytes // 2
@@ -287,7 +294,7 @@ class Compactor:
         self._trim_log(index)
 
     async def take_last_snapshot(self, timeout_s: float) -> None:
-        """Take a snapshot if that shortens the downtime of a node whose engine has stopped.
+        """Take a snapshot at shutdown, if that shortens the node's downtime. The engine must have stopped.
 
         Returns after ``timeout_s`` at the latest; ``close`` then aborts the snapshot. A failure is only logged, because
         the log still has all entries.
@@ -405,8 +412,8 @@ class Compactor:
     def _bytes_lagging(self) -> int:
         """Return the byte limit for old log entries that are kept for a lagging follower.
 
-        On a nearly full disk, the result is capped at a quarter of ``min_disk_free_bytes``. The result leaves out the
-        allowance for a large state (``lagging_ratio``).
+        On a nearly full disk, the limit is at most a quarter of ``min_disk_free_bytes``. Otherwise ``_trim_log`` may
+        use a higher limit if the state is large (see ``lagging_ratio``).
         """
         limits = self._limits
         if self._is_disk_low:
@@ -555,15 +562,16 @@ class Compactor:
         self._last_value_bytes = value_bytes
 
     def _trim_log(self, index: int, lowest: int = 0, *, is_frequent: bool = False) -> None:
-        """Delete the entries up to ``index``, but keep the newest ones and those that lagging followers need.
+        """Delete old log entries that the snapshot at ``index`` covers.
 
-        No entry below ``lowest`` is kept.
+        The newest of these entries are kept, and so are those that lagging followers need, within size limits. Entries
+        with an index below ``lowest`` are never kept.
         """
         wal = self._wal
         limits = self._limits
         stored_bytes = self._applier.machine.stored_bytes
-        # If snapshots are frequent, keep more entries. This node may become the leader. Its log must then be long
-        # enough for a briefly offline member to catch up.
+        # Frequent snapshots would leave the log too short for a briefly offline member to catch up, so keep more
+        # entries. Followers do this too, because they may become the leader.
         if is_frequent:
             # A follower that cannot catch up from the log must fetch all values on disk again. If these are large, keep
             # as much log as the size trigger alone would let accumulate.

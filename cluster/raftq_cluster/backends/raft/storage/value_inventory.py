@@ -63,8 +63,8 @@ class ValueInventory:
         self.sparse: deque[int] = deque()
         """The files to empty. They were mostly unused at the last snapshot, but still have live values to move out."""
         self._always_sparse: set[int] = set()
-        # A reader takes a hold to keep the files in use from being deleted. To tell which files a hold covers, this
-        # counter timestamps three events: adding a file, finding it unused, and taking a hold.
+        # A logical clock. It advances when a file is added, when files are found unused, and when a reader protects
+        # files from deletion (``take_hold``). Comparing these times shows which files each reader has protected.
         self._clock = 0
         # File number -> the value of ``_clock`` when the file was added.
         self._added_at: dict[int, int] = {}
@@ -96,7 +96,7 @@ class ValueInventory:
         self._newest_index = max(self._newest_index, index)
 
     def end_snapshot(self, usage: Usage) -> None:
-        """Record that a snapshot is durable, and mark the value files that it does not use for deletion."""
+        """Record that a snapshot is durable. Value files that it does not reference are marked for deletion."""
         used = usage.bytes_by_file
         garbage = [number for number in usage.older_files if number not in used]
         # If a newer snapshot is on disk, keep the files, because that snapshot may reference them.
@@ -149,13 +149,13 @@ class ValueInventory:
             self._always_sparse = set()
 
     def note_emptied(self, number: int) -> None:
-        """Record that no task refers to a file any more. Its whole size then counts in ``reclaimable_bytes``."""
+        """Record that no task refers to a file any more, so that ``reclaimable_bytes`` includes the whole file."""
         self._total_unused_bytes -= self._unused_bytes.pop(number, 0)
 
     def clearable(self, index: int) -> list[int]:
-        """Return the value files that may be truncated to make space, if the state is at entry ``index``.
+        """Return the value files that may be truncated to make space. ``index`` is the last applied log index.
 
-        Returns no files if a newer snapshot is on disk, because that snapshot may need them.
+        Returns no files if a snapshot newer than ``index`` is on disk, because that snapshot may need them.
         """
         return [] if index < self._newest_index else list(self._sizes)
 
