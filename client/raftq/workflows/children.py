@@ -2,9 +2,9 @@
 
 The cluster delivers each child's outcome to the parent's inbox.
 
-A failed child task never runs again. If the parent is requeued, it *resumes* a failed child workflow as a new task. The
-new task gets a copy of the child's journal, so that the child's steps keep their idempotency keys. The last entry of
-the copy says what to repeat.
+If the parent is requeued, it *resumes* a failed child workflow. The failed task itself never runs again. Instead, the
+parent inserts a new task with a copy of the child's journal, so that the child's steps keep their idempotency keys. The
+last entry of the copied journal says which commands must run again.
 """
 
 from contextlib import suppress
@@ -55,7 +55,7 @@ def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
 
 
 def drop_validated(command: Command) -> bool:
-    """Remove the header field that declares a child's arguments already validated. Return whether it was set."""
+    """Remove the "arguments are already validated" flag from a child's job header. Return whether the flag was set."""
     call: ChildCall = command.action
     header = call.insert.job_header or {}
     insert = replace(call.insert, job_header=job_state.without_fields(header, VALIDATED))
@@ -75,11 +75,15 @@ def is_permanent(refusal: RaftqError) -> bool:
 async def key_takeover(
     client: AsyncClient, insert: Insert, machine: WorkflowMachine
 ) -> Change | None:
-    """Return a change that frees the key of ``insert``, if an obsolete finished child holds it; otherwise None.
+    """Return a change that frees the task key that ``insert`` needs, or None if the key cannot be taken over.
 
-    A child is obsolete in two cases: this workflow was forked from the child's parent, or this workflow has seen the
-    child fail. The change targets the child by its id. Inserting with ``if_key_exists="replace"`` instead could replace
-    a newer task with the same key.
+    The key can be taken over from an old child task that is in the done queue, in two cases:
+
+    - This workflow is a fork, and the old child belongs to a workflow from which it was forked.
+    - This workflow has seen the old child fail.
+
+    The change targets the old child by its id. That is safer than inserting with ``if_key_exists="replace"``, which
+    could replace a newer task with the same key.
     """
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
@@ -100,7 +104,7 @@ async def cancel(client: AsyncClient, command: Command) -> None:
     if command.undo is None:
         await through_outages(client, partial(ref_of(child).cancel, client))
     elif not command.resumes:  # a resumed child has already started, so it is not cancelled
-        # If the change is refused, for example because a worker has just claimed the child, let it run.
+        # The cancellation can be refused, for example if a worker has just claimed the child. Then let the child run.
         with suppress(DependencyError, PermissionDenied):
             await through_outages(client, partial(_cancel_unclaimed, client, child.id))
 
@@ -114,10 +118,12 @@ async def _cancel_unclaimed(client: AsyncClient, id_: str) -> None:
 def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire.Event:
     """Convert a child's outcome from the inbox to a journal event. The outcome's value is untrusted.
 
-    Only a result from an external program is checked against its type hint here, and a mismatch fails the child.
+    The result is checked against its type hint if the child's function is ``external=True``, or if no Python worker ran
+    the child. A mismatch fails the child.
 
-    The app's own workers check their results before they store them. So if the workflow later cannot decode such a
-    result, the child ran on another release of the app, and the workflow waits for compatible code.
+    Other results need no type check here, because the app's own workers check each result before they store it. Such a
+    result can still fail to decode later, if the child ran on another release of the app. The workflow then waits for
+    compatible code.
     """
     number = command.number
     function: JobDefinition = command.action.function

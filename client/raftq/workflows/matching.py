@@ -2,7 +2,8 @@
 
 - Steps and children are paired by name and arguments. Their order is unreliable, because it depends on the Python
   version: ``wait_for`` starts an asyncio task in 3.11, but not from 3.12 on.
-- Timers with the same purpose are normally paired by order, because new workflow code may have changed their times.
+- Timers are grouped by purpose: for example, sleeps form one group, and the timeouts for one signal form another.
+  Within a group, timers are normally paired in order, because new workflow code may have changed their times.
 - If a different Python version wrote the entry and no timer's time has changed, timers are paired by time.
 """
 
@@ -29,7 +30,7 @@ C = TypeVar("C", bound=_Asked)
 
 
 def is_optional(row: Row) -> bool:
-    """Return whether a command is a timeout. Unlike other commands, new code may add or remove timeouts."""
+    """Return whether a command is a timeout. Timeouts are the only commands that new code may freely add or remove."""
     return row.kind == "timer" and row.digest != ""
 
 

@@ -28,13 +28,14 @@ def replayed(
 ) -> WorkflowMachine:
     """Replay entries on ``machine``, and return the machine to continue with.
 
-    If the workflow's code does not match the entries, retry on new machines in which more ``flow.patched`` calls return
-    True. If such a replay succeeds, close ``machine`` and return the new machine.
+    If the workflow's code does not match the entries, a ``flow.patched`` call may have wrongly returned False. So
+    replay again on new machines, each with a different combination of patches turned on. If such a replay succeeds,
+    close ``machine`` and return the new machine.
 
     Machine methods that execute the workflow function are invoked through ``call(method, *args)``.
 
     Raises:
-        CodeChanged: no combination of patches matches. The error comes from the replay without inferred patches.
+        CodeChanged: no combination of patches matches. The error comes from the first replay, on ``machine``.
     """
     try:
         call(machine.replay, entries)

@@ -1,11 +1,11 @@
-"""Submit large operations in parts. ``core/handlers/uploads`` describes the parts.
+"""Submit a large operation as an *upload*: a series of smaller parts, which ``core/handlers/uploads`` reassembles.
 
 A node sends one such upload at a time, and one part at a time. So no log entry is large, and other clients' entries are
 logged between the parts. An operation that is submitted later can therefore overtake a large operation. A caller that
 depends on the order must first wait for the large operation's outcome.
 
-An operation takes effect only with the log entry that follows its last part. So if a part fails or has an unknown
-outcome, the operation was certainly not applied, and fails with ``unavailable``.
+After the last part, one more log entry (``Uploaded``) applies the operation. If a part fails or has an unknown outcome,
+that entry is never sent. So the operation was certainly not applied, and fails with ``unavailable``.
 
 An upload is dropped if its caller has gone (``WatchedSink``). Otherwise the caller's retry would wait behind an upload
 whose outcome nobody reads.
@@ -101,7 +101,8 @@ class Uploader:
         self._waiting: deque[_Upload] = deque()
         self._is_sending = False
         self._is_starting = False
-        # The log index at which the last upload ended. It is reported with outcomes that have no entry of their own.
+        # The log index at which the last upload ended. Every outcome is reported with a log index, so this one is used
+        # for uploads that are refused or dropped before they reach the log.
         self._index = 0
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:

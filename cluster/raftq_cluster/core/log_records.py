@@ -57,8 +57,8 @@ class LogRecord(NamedTuple):
     The string fields depend on ``type``:
 
     - A journal entry uses none of them.
-    - A signal uses ``name``, ``id`` and ``sender``. ``text`` is the person for whom it was sent, and ``reason_code``
-      says whether the sender is an access token.
+    - A signal uses ``name``, ``id`` and ``sender``. ``text`` names the person on whose behalf the sender acted.
+      ``reason_code`` says whether the sender used an access token.
     - A cancellation has its ``sender``, and the reason in ``text``.
     - The outcome of a child task has the child's ``id`` and ``reason_code``, and its error in ``text``.
     - A stream record has the name of its step in ``name``.
@@ -120,7 +120,7 @@ def skip(data: bytes, count: int) -> bytes:
 
 
 def count_valid(data: bytes, log: str) -> int:
-    """Return the number of records in ``data``, or 0 unless it consists of whole records that belong in this log."""
+    """Count the records in ``data``. Return 0 if any record is malformed, or has a type that ``log`` cannot hold."""
     offset = count = 0
     while offset + _HEAD.size <= len(data):
         code, _, size = _HEAD.unpack_from(data, offset)

@@ -106,8 +106,8 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
-        # Pass an empty list of queues, so that the read ignores pending deletions. Deleting records does not change the
-        # statistics.
+        # A read first applies the pending deletions of the queues that it is given. Give it no queues, because deleting
+        # records does not change the statistics.
         rows, coverage = await self._read(generator, ())
         periods = [
             wire.Period(
@@ -204,7 +204,7 @@ class HistoryView:
         return await self._run(partial(self._history.read, with_coverage(), patterns))
 
     async def _run(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Await a call of the history. Limit each tenant's concurrent calls, so that it cannot crowd out others."""
+        """Run a call to the history store. Concurrent calls are limited per tenant, so no tenant crowds out others."""
         try:
             async with self._quotas.slow_reads[self._tenant]:
                 return await call()

@@ -57,7 +57,7 @@ CHECK_INTERVAL_S: Final = 60.0
 # A worker with older code probes whether any worker still runs the current code; see the module docstring. This is the
 # minimum time between two probes for a function, across all workers.
 PROBE_INTERVAL_MS: Final = 50_000
-# After this many unanswered probes, no worker is assumed to run the current code, and the older code takes over.
+# After this many unanswered probes, workers assume that the current code no longer runs, and the older code takes over.
 MAX_MISSED_PROBES: Final = 4
 # How many code versions, each identified by a digest, a function's record remembers.
 MAX_SEEN: Final = 20
@@ -85,7 +85,7 @@ class DeploySync:
 
     def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
         self._functions = functions  # by queue
-        # The queues for which this worker runs the newest live code version, and so may store schedules and limits.
+        # The queues whose schedules and limits this worker may store, because no running worker has newer code.
         self._current_queues: set[str] = set()
 
     async def write(self, client: AsyncClient) -> None:
@@ -132,9 +132,10 @@ class DeploySync:
     async def _write_settings(self, client: AsyncClient, current: Declared) -> None:
         """Write the functions' queue settings where needed.
 
-        The argument ``current`` maps functions to their stored settings. It includes a function only if this worker
-        runs the current version of that function's code. A function needs a write if this code has only just become
-        current, or if one of its limits is no longer stored.
+        ``current`` has the functions that this worker may configure, each mapped to its stored settings.
+
+        A function needs a write in two cases: it was not in ``current`` at the previous check, or one of its limits is
+        missing from its stored settings.
         """
         due = {
             function: stored
@@ -245,10 +246,12 @@ def digest_of(function: JobDefinition) -> str:
 
 
 async def update_records(client: AsyncClient, namespace: str, written: Declared) -> Declared:
-    """Update the records of functions in one namespace. ``written`` has the queue settings just stored for each.
+    """Update the records of functions in one namespace.
 
-    Return the functions for which this worker's code is the current version. Each function maps to the settings from
-    its decorator that are already stored.
+    ``written`` maps each function to the queue settings that this worker has just stored.
+
+    Return the functions that this worker may configure, because it runs their current code version. Each function maps
+    to the settings from its decorator that are already stored.
     """
     for _ in range(MAX_TRIES):
         current_functions, change = await _plan_updates(client, namespace, written)
@@ -269,8 +272,7 @@ async def _plan_updates(
 ) -> tuple[Declared, Modification]:
     """Read the functions' records, and work out how to update them.
 
-    Return the functions for which this worker's code is the current version, each with its stored settings, and the
-    modification that updates the records.
+    Return a pair: the result for :func:`update_records`, and the modification that updates the records.
     """
     now_ms = await client.time()
     by_id = {_record_id(function.name): function for function in written}
@@ -333,8 +335,9 @@ def _settings_in_code(function: JobDefinition) -> dict[str, Any]:
 async def write_settings(client: AsyncClient, functions: Declared) -> Declared:
     """Store the settings that the code declares, and return the newly stored ones.
 
-    ``functions`` maps each function to the settings that code has stored before. A setting that an operator has changed
-    since is kept, as is a setting that the code does not declare. Both cause a warning.
+    ``functions`` maps each function to the settings that workers have already stored for it. If an operator has changed
+    one of these settings, the operator's value is kept. Settings that the code does not declare are kept too. Both
+    cases cause a warning.
 
     Raises:
         PermissionDenied: there are limits to store, and the token may not read or change the settings.

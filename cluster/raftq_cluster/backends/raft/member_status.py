@@ -32,8 +32,8 @@ LOST_S: Final = 5.0  # a connected member counts as lost after this long without
 # A disconnected member counts as lost after this long without a report: long enough to ignore a brief reconnect, short
 # enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
-# A node reports that it cannot serve only after this many ticks (about a second each), because every start and every
-# election causes a brief outage.
+# An outage must last this many ticks (about a second each) before the node reports it. Shorter outages are normal: they
+# happen at every start and every election.
 OUTAGE_TICKS: Final = 3
 _MAX_TEXT: Final = 300  # text fields of a report are cut to this many characters
 
@@ -128,7 +128,7 @@ class MemberStatuses:
         self._outage_ticks = 0
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
-        # The same reports in their raw form. If a member cannot reach a report's sender, this node forwards the report.
+        # The same reports in their raw form, for forwarding to members that cannot reach a report's sender.
         self._report_fields: dict[str, dict[str, Any]] = {}
         # The reports that peers have forwarded for other members: forwarding peer -> member id -> report.
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
@@ -276,9 +276,11 @@ class MemberStatuses:
         return self._reports.get(peer, _NO_REPORT)
 
     def majority_sync_s(self, *, with_running: bool) -> float:
-        """Return the seconds within which a majority of the voters completes a sync, according to their last syncs.
+        """Estimate how many seconds a majority of the voters needs to complete a disk sync.
 
-        With ``with_running``, the elapsed time of a sync in progress is used instead, if that is longer.
+        Each voter's time is the duration of its last sync. If ``with_running`` is True and a voter's unfinished sync
+        has already taken longer, that longer time is used.
+
         Voters without a recent report are left out. If no majority remains, the slowest remaining voter's time is used.
         """
         since_s = self._monotonic() - LOST_DISCONNECTED_S
@@ -305,7 +307,7 @@ class MemberStatuses:
         return {member.id: max_formats.get(member.id, 0) for member in self._engine.members}
 
     def members(self) -> tuple[MemberStatus, ...]:
-        """Return the status of each member, in the order of the member list, and note changes of their disks."""
+        """Return the status of each member, in the order of the member list. Also record when disk states change."""
         commit = self._engine.core.commit_index
         clocks = self._clocks.latest
         return tuple(self._status(member, commit, clocks) for member in self._engine.members)
@@ -393,7 +395,8 @@ class MemberStatuses:
     def _track_disk(self, id_: str, disk: _DiskState) -> int | None:
         """Record a member's disk state. Return the milliseconds since it changed; None if this node saw no change.
 
-        ``RaftNode`` calls ``members`` once a second for its status log, so a change is noticed within a second.
+        A change is noticed within a second, because this method runs whenever ``RaftNode`` reads the members' status
+        for its status log, which it does once a second.
         """
         now_s = self._monotonic()
         if disk != self._disk_states.get(id_, disk):

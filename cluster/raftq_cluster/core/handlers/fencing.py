@@ -1,7 +1,8 @@
 """Keep clients away from the prefixes that this shard does not serve: those that are moving, or have moved.
 
-The check is in the state machine, so a node with outdated routing cannot evade it. The refusal is ``unavailable``, and
-is not stored under the idempotency key. So the client retries until the owner executes its request.
+The check is in the state machine, so a node with outdated routing cannot evade it. A refused request gets the
+error ``unavailable``, which is not stored under the request's idempotency key. So the client can retry until the shard
+that owns the prefix executes the request.
 """
 
 from typing import Any
@@ -24,8 +25,8 @@ def moving(name: str) -> Refused:
 def admit(state: State, operation: Any) -> Any:
     """Return the operation to run, or a refusal if it names a prefix that this shard does not serve.
 
-    A worker must keep serving its other queues while one prefix moves. So a claim or a renewal only loses the queues or
-    tasks that this shard does not serve, and the rest of it runs. It is refused if nothing is left.
+    A worker must keep serving its other queues while one prefix moves. So claims and renewals are filtered instead: the
+    queues or tasks that this shard does not serve are left out. Such an operation is refused if nothing is left.
     """
     kind = operation[KIND]
     if kind == op.RENEW:
@@ -71,9 +72,9 @@ def _closed_queue_of(state: State, id_: str) -> str:
 
 
 def _claimed(state: State, operation: Any) -> str:
-    """Return a queue or namespace that an earlier claim used, but that this shard no longer serves.
+    """Check whether an operation retries or withdraws a claim whose prefix this shard no longer serves.
 
-    The earlier claim is found by this operation's idempotency key. Return "" if there is no such queue or namespace.
+    If so, return the affected queue or namespace; otherwise "". The claim is found by the operation's idempotency key.
     """
     record = state.keys.get(record_key_of(operation))
     outcome = None if record is None else record.outcome()

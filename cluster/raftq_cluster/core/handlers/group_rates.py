@@ -45,8 +45,8 @@ def consume(state: State, queue: Queue, group: str) -> None:
     if rate is None:
         return
     key = group_key(queue.name, group)
-    # Cap ``empty_at_us`` at the current time, so that the group never owes tokens. A claim can find the bucket empty
-    # right after a change of the rate, because the group may not have been throttled yet.
+    # Right after a rate change, a group with an empty bucket may not be throttled yet, so a claim can get through. Cap
+    # ``empty_at_us`` at the current time, so that the group does not owe a token for such a claim.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )
@@ -78,8 +78,8 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
 def mark_rate_changed(state: State, pattern: str) -> None:
     """Mark the groups of all queues that match ``pattern``, so that ``apply_changed_rates`` reevaluates them."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
-    # Include the throttled groups, because a group can stay throttled for up to ``WAKE_MS`` after its bucket has
-    # refilled and was dropped.
+    # ``groups()`` lists only the groups that have a stored bucket, so add the throttled groups. A bucket is dropped
+    # when it is full again, but its group can stay throttled for up to ``WAKE_MS`` longer.
     keys = [*state.rate_limits.groups(), *[key for key, _ in state.rate_limits.throttled.items()]]
     changed = [key for key in keys if key.startswith(prefix)]
     state.rate_limits.rate_changed |= dict.fromkeys(changed)

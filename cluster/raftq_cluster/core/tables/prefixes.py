@@ -51,7 +51,7 @@ class PrefixRow(NamedTuple):
     failure: str = ""  # why the last move was cancelled
 
     def opened(self, epoch: int, owner: str, now_ms: int) -> "PrefixRow":
-        """Return the row with which a shard starts to serve the prefix at ``now_ms``, when a move has ended.
+        """Return the prefix's new row for the end of a move: ``owner`` serves the prefix from ``now_ms`` on.
 
         The row gives existing leases a grace period, because they could not be renewed during the move.
         """
@@ -102,9 +102,9 @@ class PrefixTable:
         return (name for name in names if not self.is_away(name)) if self.moving else names
 
     def lease_end_ms(self, queue: str, granted_ms: int, now_ms: int) -> int:
-        """Return the time until which a prefix move extends a lease, or 0.
+        """Return the time until which a lease in ``queue`` is extended, or 0 if it is not extended.
 
-        Leases are extended because their holders cannot renew them during the move.
+        Leases are extended when their queue's prefix moves between shards, because they cannot be renewed meanwhile.
         """
         row = self.get(prefix_of(queue))
         if row.phase != OWNED:

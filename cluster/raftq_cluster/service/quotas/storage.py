@@ -8,13 +8,13 @@ on a node with tokens:
 - *Reserve*: part of the capacity is kept for operators, whose token has all permissions. No share limits them.
 - *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
 
-Idempotency keys and the receipts of signals take memory too. They belong to tokens, so each token has a share of them,
-and a part is reserved for operators. ``effects`` says what an operation can store.
+Idempotency keys and the receipts of signals take memory too. That memory is charged to access tokens: each token gets a
+share of it, and part of it is reserved for operators. The module ``checks.effects`` says what each operation can store.
 
-Memory and disk use differ between nodes, so the state machine cannot know them. This module converts this node's free
-space into a limit on the data size that the state machine counts, and puts that limit into the operation's header. A
-limit is omitted if all requests in flight together could not reach it. So the checks cost nothing while the store has
-plenty of room.
+Memory and disk use differ between nodes, so the state machine cannot know them. It knows only the logical size of the
+stored data. So this module converts this node's free space into a limit on the logical size, and puts that limit into
+the operation's header. A limit is omitted if all requests in flight together could not reach it. So the checks cost
+nothing while the store has plenty of room.
 """
 
 from bisect import bisect_left
@@ -84,7 +84,7 @@ class StorageQuotas:
     def near_limits(self, load: Load, limits: Limits) -> list[StoreLimit]:
         """Return the limits on memory, disk and database that the requests in flight could reach.
 
-        If quotas are enabled, a limit also counts as near when one queue prefix could use up its share of the limit.
+        If quotas are enabled, also return a limit if a single queue prefix could use up its share of the limit.
         """
         near = []
         margin = limits.max_receiving_bytes
@@ -100,8 +100,8 @@ class StorageQuotas:
                 _clamp(max_bytes // HEADROOM_DIVISOR), limits_errors=False, reserve=self._reserve(reserve),
                 elsewhere=load.stored_bytes,
             ))  # fmt: skip
-        # ``min_disk_free_bytes`` also sets two margins. That much space is reserved for operators. And tasks in
-        # progress may exceed the disk limit by half that much, so that a backlog can drain.
+        # The disk space that is reserved for operators equals ``min_disk_free_bytes``. Tasks in progress may exceed the
+        # disk limit by half of ``min_disk_free_bytes``, so that a backlog can drain.
         room = load.disk_room.size_bytes
         reserve = limits.min_disk_free_bytes
         if self._is_near(used + load.stored_bytes, room, reserve, margin):
@@ -127,7 +127,7 @@ class StorageQuotas:
         return _clamp(size_bytes) if self.is_enabled else None
 
     def with_ceilings(self, operation: Any, limits: Sequence[StoreLimit] = ()) -> op.Operation:
-        """Add the storage quotas that apply to an operation to its header, for the state machine to enforce.
+        """Return the operation with its storage quotas in its header, so that the state machine can enforce them.
 
         If the operation can store data, also add ``limits``, the limits of the whole store.
         """

@@ -59,8 +59,8 @@ _log: Final = logging.getLogger(__name__)
 ASK_TIMEOUT_S: Final = 3.0  # timeout of an ``IdentifyRequest``
 JOIN_TIMEOUT_S: Final = 10.0  # timeout of a ``JoinRequest``, which the leader has to commit
 RETRY_S: Final = 0.3  # delay between two rounds of requests
-# After this long a waiting node logs what it waits for, and again each time the wait has doubled. It does not log at
-# once, because the nodes of a cluster seldom start in the same second.
+# How long a node waits for other nodes before it logs a warning. The warning is repeated each time the wait has
+# doubled. A short wait is normal, because the nodes of a cluster seldom start in the same second.
 WARN_AFTER_S: Final = 3.0
 _CLUSTER_ID_DIGITS: Final = 16
 
@@ -144,7 +144,7 @@ class Bootstrap:
         # ``--initial-cluster`` may list this node under an address other than the one it advertises. If so, query the
         # listed address too, to check that the other nodes can reach this node there.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
-        # Maps node id to data directory id for the nodes that need not be asked. Only this node can be among them.
+        # If the addresses match, this node need not query itself. Fill in its answer: node id -> data directory id.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
         while True:
             responses = await self._ask_all(
@@ -215,8 +215,8 @@ class Bootstrap:
     def _list_with_this_node(self, response: FormedNode) -> BootstrapResult | None:
         """Return the member list in ``response`` that includes this node and its data directory, or None.
 
-        The list with which the responding node started is preferred to its current one. So a node that is slow to
-        finish forming the cluster starts with the same list as the others, even if the members have changed since.
+        The response has two lists: the responder's initial members, and its current members. Prefer the initial list.
+        Then all founding nodes start with the same list, even if one is so slow that the members have already changed.
         """
         lists = ((response.first_members, response.first_index), (response.members, response.index))
         for encoded, index in lists:
