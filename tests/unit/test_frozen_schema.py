@@ -1,0 +1,23 @@
+"""A frozen migration never changes, because a database that has applied it will not run it again.
+
+If this test fails, restore the file, and put the change in a new one: see ``.github/CONTRIBUTING.md``.
+"""
+
+import hashlib
+import re
+
+from raftq_cluster.backends.postgres.schema import migrations
+
+# The checksum of each migration, by its number.
+FROZEN = {1: "f16c8cf8db9e632d39bf03a532607d495d33c2a2e6e801a77ab24de979f06f25"}
+
+
+def checksum(sql: str) -> str:
+    """Return the SHA-256 of SQL statements, ignoring comments and layout."""
+    words = re.sub(r"--( .*)?$", "", sql, flags=re.MULTILINE).split()
+    return hashlib.sha256(" ".join(words).encode()).hexdigest()
+
+
+def test_migrations_match_their_frozen_checksums() -> None:
+    checksums = {migration.version: checksum(migration.sql) for migration in migrations("raftq")}
+    assert checksums == FROZEN
