@@ -179,7 +179,7 @@ class Command(OrderedFuture):
 
         A step or child that may already be running stays in ``machine.open`` until its outcome is known.
         """
-        # An undo cannot be cancelled, because running it again would use another idempotency key.
+        # An undo cannot be cancelled, because a later ``compensate`` awaits this same command again.
         if self.row.undoes:
             return False
         if not self.done():
