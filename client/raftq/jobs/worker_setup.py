@@ -66,8 +66,8 @@ def worker_of(
     Args:
         apps: the apps. If all their functions are ``external``, the worker only stores their options and schedules.
         client: the cluster to claim from. Default: the client of the first app.
-        only: the names or queues of the functions to run. Default: all of ``pools``.
-        pools: the worker pools whose functions to run.
+        only: the names or queues of the functions to run. Default: all functions in ``pools``.
+        pools: the worker runs only functions that are assigned to these worker pools.
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
@@ -111,10 +111,10 @@ def worker_of(
 def _select(
     apps: Sequence[WorkerApp], only: Collection[str] | None, pools: Collection[str]
 ) -> tuple[list[tuple[WorkerApp, JobFunction[..., Any]]], dict[str, JobFunction[..., Any]]]:
-    """Select a worker's functions, and return two collections.
+    """Select a worker's functions, and return ``(runnable, served)``.
 
-    The list has the functions that the worker runs, each with its app. The dict maps queues to functions. The worker
-    stores the options and schedules of those functions in the cluster.
+    - ``runnable``: the functions that the worker runs, each with its app.
+    - ``served``: the functions whose options and schedules the worker stores in the cluster, keyed by queue.
     """
     _check_pools(apps, pools)
     functions = _functions_of(apps)
@@ -221,7 +221,7 @@ def handle_jobs(
     control_of(worker).handle(
         function.queue,
         handler,
-        # An external function runs here only as a test's mock, which is not retried.
+        # A worker runs an external function only if a test has mocked the function. Do not retry such a mock.
         attempts=1 if config.is_external else config.attempts,
         backoff=backoff,
         retry_if=config.is_retryable,

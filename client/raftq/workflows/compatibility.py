@@ -1,4 +1,4 @@
-"""Decide whether the current code may continue a workflow. Pure.
+"""Decide whether the current code may continue a workflow. This module does no I/O.
 
 A journal entry records the steps, timers and children that the workflow function (the *body*) started. The entry also
 has metadata about what else the body did: its calls of ``flow.patched``, the signals that it read or began to wait for,
@@ -7,8 +7,9 @@ and how it ended.
 Replay computes this metadata again. If it differs from the recorded metadata, the code is incompatible. Without this
 check, a newly deployed bug that raises during replay would count as a failure of the workflow, and run its undo steps.
 
-After a requeue or a fork, the body is meant to behave differently than the last entries recorded. These entries are
-*superseded*: their metadata is not compared. The first entry after them records new metadata for all of them.
+A requeue or a fork is meant to change what the body does, so the last entries before it may no longer match. These
+entries are *superseded*: replay does not compare their metadata. The first entry after them records new metadata for
+all of them.
 """
 
 from collections import Counter
@@ -44,17 +45,16 @@ class CodeChanged(Exception):  # noqa: N818 - public name
 
 
 class Replay(NamedTuple):
-    """The entries to replay, and two sets of their indexes.
+    """The journal entries to replay, and the indexes of the entries that need special treatment.
 
-    An entry is *superseded* if a requeue or a fork has overridden it. The workflow function may take another path
-    there.
+    ``superseded`` has the entries that a requeue or a fork has overridden. The workflow function may take another path
+    when these entries are replayed.
 
-    A superseded entry is also *undecided* if both of these hold:
+    ``undecided`` has the superseded entries in which ``flow.patched`` is free to choose the new code, and returns True.
+    An entry is undecided if both of these hold:
 
-    - No worker has continued after the entry yet.
-    - No recorded step, timer or child can depend on the entry.
-
-    In an undecided entry, ``flow.patched`` returns True.
+    - No worker has continued the workflow since the entry was overridden.
+    - Taking another path in the entry cannot affect a recorded step, timer or child.
     """
 
     entries: list[JournalEntry]
@@ -72,7 +72,11 @@ def supersedes(entries: Sequence[JournalEntry]) -> bool:
 
 
 def for_replay(entries: Sequence[JournalEntry]) -> Replay:
-    """Prepare a journal for replay: hide the failures that a requeue retries, and find the overridden entries."""
+    """Prepare a journal for replay, taking requeues and forks into account.
+
+    A requeue runs failed commands again, so their old failures are left out. The result also says which entries a
+    requeue or a fork has overridden.
+    """
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
     result = list(entries)
     superseded = set[int]()
@@ -101,22 +105,24 @@ def for_replay(entries: Sequence[JournalEntry]) -> Replay:
 
 
 def _ends_range(redo: wire.Redo, following: Sequence[JournalEntry]) -> bool:
-    """Return whether replay resumes its compatibility checks after this ``Redo`` event (a requeue or a fork).
+    """Return whether this ``Redo`` event (a requeue or a fork) ends a range of overridden journal entries.
 
-    The checks normally resume. But a fork copies part of the original workflow's journal, and that part may contain a
-    requeue. The checks do not resume after such a requeue. The entries that follow it are also copies, and lack the
+    Replay skips its compatibility checks in such a range. A ``Redo`` ends the range, with one exception: a requeue that
+    a fork has copied from the original workflow's journal. The entries after that requeue are copies too, and lack the
     metadata that the checks need.
     """
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
 
 def _decide_patches(entries: list[JournalEntry], superseded: set[int]) -> set[int]:
-    """Decide which ``flow.patched`` names apply in the entries that a requeue or a fork has overridden.
+    """Update ``entry.patches``, in place, for the entries that a requeue or a fork has overridden.
 
-    Update these entries in place to the patches of the code that continued the workflow afterwards. But never add a
-    patch to an entry if a recorded step, timer or child may depend on that entry's patches.
+    A patch is a name that the code passes to ``flow.patched``. An overridden entry gets the patches of the code that
+    continued the workflow afterwards. Exception: if a recorded step, timer or child may depend on an entry's patches,
+    the entry can lose patches but not gain any.
 
-    Return the indexes of the entries that are still undecided, because no code has continued after them yet.
+    Return the indexes of the entries whose patches are still undecided, because no worker has continued the workflow
+    since.
     """
     undecided = set[int]()
     is_unused = False
@@ -142,9 +148,9 @@ def difference(
     *,
     asks_for_more: bool,
 ) -> str:
-    """Describe how the replayed body differs from what a journal entry has recorded, or return "" if it matches.
+    """Describe how the replay differs from what a journal entry has recorded, or return "" if they match.
 
-    The caller puts the words "the workflow" before the text.
+    The text completes a sentence that the caller begins with "the workflow".
     """
     has_ended_early = replayed.outcome not in ("", recorded.outcome)
     for name in () if has_ended_early else recorded.patches:
@@ -184,7 +190,7 @@ def refuse_started_job(task: Task) -> None:
 def needs_no_code(entries: Sequence[JournalEntry]) -> bool:
     """Return whether a workflow can be cancelled without running its code.
 
-    That is so if it never started, or if it has failed and has finished its undos.
+    No code is needed if the workflow never started, or if it has failed and all its undo steps have finished.
     """
     if not any(isinstance(event, wire.Start) for entry in entries for event in entry.events):
         return True

@@ -34,7 +34,8 @@ def lease_batch(
     The batch is cut off once its size reaches ``max_bytes``.
     """
     state.save_queue(queue)
-    # A workflow that has started and woken up again already has a concurrency slot, so claim it alone, not in a batch.
+    # Workflows that resume after a wait are claimed one at a time, not in a batch. A batch takes one concurrency slot
+    # for all its members, but each of these workflows already holds its own slot.
     if queue.woken():
         is_round_robin = queue.is_round_robin(state.now_ms)
         twin = queue.use_groups().next_group(may_start=False, is_round_robin=is_round_robin)
@@ -43,8 +44,8 @@ def lease_batch(
     # Take the batch's id from ``state.seq``, because that counter stays unique after an import or a move between
     # shards.
     state.seq += 1
-    # Most members share one ``SharedFields`` object, so copy each distinct object only once. That is much faster than
-    # ``State.set_fields`` (``scripts/bench batches``).
+    # Give each member a copy of its ``SharedFields`` that has the batch's id. Most members share one such object, so
+    # copy each distinct object only once. That is much faster than ``State.set_fields`` (``scripts/bench batches``).
     copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # old fields -> (copy, added bytes)
     for task in members:
         if task.shared not in copies:
@@ -109,8 +110,11 @@ def _has_next(queue: Queue, group: Group[Task] | None) -> bool:
 def _largest_batch(task: Task) -> int:
     """Return the size of the largest batch that a ready task may join.
 
-    If one task crashes the worker, all leases of its batch expire. So a task with several expired leases runs alone. So
-    does a task that would be dead-lettered if its next lease expired.
+    A task that crashes its worker makes the leases of the whole batch expire. To limit the damage, a task runs alone in
+    two cases:
+
+    - Several of its leases have expired, so the task may be causing crashes.
+    - One more expired lease would dead-letter the task.
     """
     queue = task.queue
     work = task.work

@@ -67,9 +67,10 @@ def with_defaults(
 ) -> tuple[int, OptionalTuple]:
     """Return the kind and the optional fields of a new task, with the defaults of ``function`` applied.
 
-    The sources of options are ranked. For example, the implementation (``FROM_CODE``) ranks higher than a caller's stub
-    (``FROM_STUB``). The argument ``by`` is the source of the insert's own options. The function's ``keep_ms`` and
-    ``expires_ms`` apply only if ``function.source`` ranks higher than that source.
+    ``by`` says what the producer knows about the function. From lowest to highest, the producer has no code
+    (``FROM_RECORD``), only a stub (``FROM_STUB``), or the implementation (``FROM_CODE``). ``function.source`` says the
+    same about the client that declared the function. The declared ``keep_ms`` and ``expires_ms`` apply only if
+    ``function.source`` is higher than ``by``.
     """
     asked = InsertOptions(*options) if options else _NO_OPTIONS
     if function is not None:
@@ -100,7 +101,10 @@ def kept_for_ms(functions: dict[str, Function], queue: str, optional: Sequence[A
 
 
 def declared_queue(namespace: str, key: str) -> str:
-    """Return the work queue that a doc set declares as a function, or "" if the set is not a function record."""
+    """If a doc set declares a function, return the function's work queue; otherwise return "".
+
+    The set with the namespace ``APP/raftq-functions`` and the key ``NAME`` gives the queue ``APP/NAME``.
+    """
     if not namespace.endswith(FUNCTIONS_SUFFIX) or "/" in key:
         return ""
     queue = f"{namespace.removesuffix(FUNCTIONS_SUFFIX)}/{key}"
@@ -114,7 +118,7 @@ def function_of(value: bytes) -> Function:
     keep_ms = fields.get("keep_ms")
     return Function(
         WORKFLOW if fields.get("kind") == "workflow" else JOB,
-        # A declared 0 becomes 1 ms, because ``Function.keep_ms`` uses 0 for "not kept".
+        # In ``Function.keep_ms``, 0 means that the record has no ``keep_ms``. So store an explicit 0 as 1 ms.
         1 if keep_ms == 0 else _duration_ms(keep_ms, 0, _MAX_DURATION_MS),
         _duration_ms(fields.get("expires_ms"), 0, _MAX_DURATION_MS),
         _duration_ms(fields.get("history_ms"), _DEFAULT_HISTORY_MS, _MAX_HISTORY_MS),

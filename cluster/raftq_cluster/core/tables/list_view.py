@@ -53,10 +53,12 @@ class ListView(Generic[T]):
 def view_of(
     items: list[T], mark_at: int, views: "tuple[ref[ListView[T]], ...]"
 ) -> "tuple[Iterable[T | None], tuple[ref[ListView[T]], ...]]":
-    """Return a frozen view of ``items``, and the updated tuple of the list's open views, which the caller must store.
+    """Return a frozen view of ``items``, and the new value of ``views`` (the open views) for the caller to store.
 
-    A short list is simply copied. The view encloses the tail ``items[mark_at:]`` in two None markers. To get a view
-    without markers, pass ``len(items)`` as ``mark_at``.
+    The view yields None before and after ``items[mark_at:]``. For example, with ``mark_at=2``, the list ``[a, b, c]``
+    is read as ``a, b, None, c, None``. For no such markers, pass ``len(items)``.
+
+    A short list is simply copied.
     """
     if len(items) > MAX_COPIED:
         view = ListView(items, mark_at)

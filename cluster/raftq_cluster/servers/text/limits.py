@@ -25,14 +25,16 @@ MAX_IN_FLIGHT_BYTES: Final = 16 * 2**20
 MAX_CONCURRENT_QUERIES: Final = 16
 # When a connection's write buffer exceeds this size, the node writes no more replies and starts no more requests.
 WRITE_HIGH_BYTES: Final = 256 * 2**10
-# Replies are rendered in groups of this many. After each group, the connection checks whether it has enough to write.
+# The replies to a batch are encoded this many at a time, so that the connection can start writing before all are
+# encoded.
 REPLIES_PER_CHUNK: Final = 16
-# This size has two uses. First, a connection's buffered request bytes are rounded down to a multiple of it before they
-# count against the node's memory limit, so small requests are not counted at all. Second, an incomplete request can
-# time out (``Timeouts.unsent_s``) only once it has reached this size.
+# The size from which buffered requests are subject to limits:
+# - A connection's buffered bytes count against the node's memory limit, rounded down to a multiple of this size. So
+#   small requests are not counted at all.
+# - An incomplete request can time out (``Timeouts.unsent_s``) only once it has reached this size.
 COUNTED_BYTES: Final = 16 * 2**10
-# All connections of one token share a limit on the memory for unread replies (``service.quotas.tenants``). While it is
-# reached, a connection checks this often whether it can write again.
+# All connections with the same access token share a memory limit for unread replies (``service.quotas.tenants``). A
+# connection that is blocked by that limit checks at this interval whether it can write again.
 UNREAD_POLL_S: Final = 0.05
 
 

@@ -23,9 +23,9 @@ T = TypeVar("T")
 
 
 def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: int) -> None:
-    """Add the steps and signals to a workflow's report, and what a requeue or a fork would do.
+    """Add the workflow's steps and signals to its report. Also add a preview of what a requeue or a fork would do.
 
-    The values of the step with the number ``whole_step`` are never omitted, whatever their size.
+    Large values may be omitted, except in the step whose number is ``whole_step``.
     """
     timeline = timeline_of(logs.entries)
     log = signals.SignalLog(logs.entries)
@@ -64,7 +64,7 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
 
 
 class _Budget:
-    """Limits the output for one workflow, and marks it as truncated if a row is left out."""
+    """Limits the size of a workflow's report. Marks the report as truncated if a row is left out."""
 
     def __init__(self, workflow: WorkflowReport) -> None:
         self._workflow = workflow

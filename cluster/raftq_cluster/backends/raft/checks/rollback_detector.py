@@ -20,7 +20,8 @@ from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
-SAVE_EVERY_S: Final = 10  # seconds (calls of ``tick``) between two writes of the file
+# How often the peers' log positions are saved to disk. The seconds are counted as calls of ``tick``.
+SAVE_EVERY_S: Final = 10
 
 
 class RollbackDetector:
@@ -72,7 +73,7 @@ class RollbackDetector:
     # --- on disk --------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Save the positions every ``SAVE_EVERY_S`` seconds, if they have changed. Called once a second."""
+        """Save the peers' log positions every ``SAVE_EVERY_S`` seconds, if they have changed. Called once a second."""
         self._seconds_since_save += 1
         if self._seconds_since_save < SAVE_EVERY_S or self._task is not None:
             return

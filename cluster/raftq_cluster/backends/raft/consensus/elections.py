@@ -108,7 +108,8 @@ class Elections:
     def may_elect(self, core: RaftCore) -> bool:
         """Return whether the Raft core should start an election now.
 
-        If not, restart the election timer. If only the pre-votes are missing, also request them.
+        Before returning False, restart the election timer. If this node could campaign but lacks a majority of
+        pre-votes, also request pre-votes.
         """
         if self._me not in self._voters:
             core.set_election_timer()
@@ -241,7 +242,7 @@ class Elections:
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 
     def grant(self, candidate: str, term: int) -> None:
-        """Queue a vote for a candidate, to be sent when it is on disk."""
+        """Queue a reply that grants a candidate this node's vote. The reply is sent once the vote is on disk."""
         self._voted_s = self._monotonic()
         self.unsent.append((candidate, VoteReply(term), term))
 

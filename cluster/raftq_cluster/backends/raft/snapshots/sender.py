@@ -1,11 +1,14 @@
 """Send the newest snapshot file to followers, in chunks, with a limit on unacknowledged bytes.
 
-If the snapshot references values on disk, ``outgoing`` adds them to the stream.
+If the snapshot refers to task values in separate files, the module ``outgoing`` adds those values to the transfer.
 
-Each transfer keeps its file open, so the file can be deleted meanwhile. The sender remembers only how far the follower
-is: each acknowledgement says from which offset to continue. A follower acknowledges the last byte only when it has
-installed the state or no longer needs it; while no acknowledgement arrives, the sender probes the follower with chunks
-of one byte. Source: Raft, figure 13 (InstallSnapshot).
+Each acknowledgement tells the sender from which offset to continue. A follower acknowledges the last byte only when it
+has installed the snapshot, or no longer needs it. While no acknowledgement arrives, the sender prompts the follower for
+one by resending a single byte.
+
+It is safe to delete a snapshot file during a transfer, because the transfer keeps the file open.
+
+Source: Raft, figure 13 (InstallSnapshot).
 """
 
 import logging
@@ -31,7 +34,8 @@ RESEND_S: Final = 0.3
 # A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
 # holds back log compaction, and it switches to the newest snapshot, which may be smaller.
 STALLED_S: Final = 10.0
-# The slowest assumed rate at which a follower loads a snapshot. It extends the wait for the last acknowledgement.
+# A follower acknowledges the last byte only after it has loaded the snapshot. The sender allows extra time for that,
+# assuming that the follower loads at least this fast.
 MIN_LOAD_BYTES_PER_S: Final = 1 << 20
 
 
@@ -59,8 +63,9 @@ class _Stream:
 
 
 class SnapshotSender:
-    """Sends snapshots to followers. ``send`` takes ``(peer, message)`` and returns false if it cannot be sent.
+    """Sends snapshots to followers.
 
+    - ``send(peer, message)`` returns False if the message cannot be sent.
     - ``base_index`` returns the index before the log's first entry. A snapshot older than that index is useless,
       because the entries that follow the snapshot are gone.
     - ``on_delivered(peer, index)`` is called when a follower has all data up to that index.
@@ -179,8 +184,9 @@ class SnapshotSender:
                 if (newest := self._switch_to_newest(peer, stream, term)) is not stream:
                     self._fill_window(peer, newest, term)
                     return
-        # Detect a lost chunk. A probe resends one byte. If the peer has advanced by exactly that byte, the original
-        # chunk was lost. The peer has then dropped all later chunks, so they must be resent.
+        # Detect a lost chunk. When a transfer is idle, the sender resends the first unacknowledged byte as a probe. If
+        # the peer advances by exactly that byte, the original chunk never arrived. The peer has then dropped all later
+        # chunks, so they must be resent.
         has_taken_probe = ack.offset == stream.probe_end
         if has_started_over or has_taken_probe:  # send everything after the offset again
             stream.sent_offset = ack.offset
