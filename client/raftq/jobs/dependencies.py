@@ -56,8 +56,8 @@ def reference(job: Job[Any]) -> dict[str, str]:
     Raises:
         JobNotFound: the job's result is not kept.
     """
-    # Skip the check for an ``EndedJob``. Its result has already been read from the cluster, so the result is kept even
-    # if the function has no ``keep``.
+    # Accept an ``EndedJob`` even if its function lacks the option ``keep``. Its result was read from the cluster, which
+    # proves that the result was kept.
     if kept_for_ms(job.function) is None and not isinstance(job, EndedJob):
         raise JobNotFound(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
     return {JOB: ref_of(job).id, QUEUE: job.function.queue}

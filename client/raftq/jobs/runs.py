@@ -92,8 +92,8 @@ class Run:
     def early_commit(self) -> Modification | None:
         """Return a commit that cancels the job if it has expired while waiting for compatible code; otherwise None.
 
-        Normally the cluster enforces ``expires``. But workers keep returning a job to its queue while its arguments do
-        not match their code, and each return restarts the cluster's timer. So the worker checks that case itself.
+        Normally the cluster enforces the option ``expires``. But a worker that cannot decode a job's arguments puts the
+        job back into its queue, which restarts the cluster's expiry timer. So the worker must expire such a job itself.
 
         Raises:
             Reject: the header is invalid.
@@ -184,9 +184,9 @@ class Run:
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.
 
-        A job without ``keep`` sends its result only for its parent workflow, if any, and for the job history. Without a
-        parent, the result may be truncated. The task is therefore deleted instead of marked as complete. A completed
-        task might be kept, and clients would then read the truncated result as the real one.
+        A job without the option ``keep`` may still send its result, for its parent workflow or for the job history.
+        Such a job's task is deleted, not marked as complete. The reason is that a result sent only for the history may
+        be truncated. If the cluster kept the completed task, clients would mistake that result for the real one.
         """
         ending = None
         if self._is_kept:

@@ -83,7 +83,8 @@ class Program:
     timeout_ms: int
     cache: ReplayCache
     min_cached_events: int
-    body_bytes: int  # the assumed memory use of a waiting body, for the cache's size limit
+    # The assumed memory use of a suspended workflow function, for the cache's size limit.
+    body_bytes: int
 
 
 class TimedEvent(NamedTuple):
@@ -125,7 +126,7 @@ class Runner:
         self._is_cached = False
         self._refusal = ""  # why the node has refused to insert new children, or ""
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
-        # Set if a step's output is refused for a full store or a lost lease. The main loop raises it to end the claim.
+        # The exception that ends the claim if the node refuses a step's output (full store or lost lease).
         self._interruption: Snooze | None = None
         self._reported: wire.Waits | None = None  # the last status that this claim has reported
         # The last known ``flow.progress``, kept to detect that the workflow function has changed it.
@@ -168,8 +169,9 @@ class Runner:
     async def run(self) -> Completion:
         """Run the workflow until it ends or has to wait. Return the commit that ends this claim of its task."""
         self._refuse_incomplete_fork()
-        # Tell logging which task the workflow function runs for. Show attempt 0 if only a step has failed. Omit the
-        # task's value, which would otherwise stay in memory for as long as the workflow is cached.
+        # Set the task that log records refer to. With the reason "step_failed", the task's ``attempt`` counts failures
+        # of steps rather than of the workflow, so use 0. Omit the task's value, which would otherwise stay in memory
+        # for as long as the workflow is cached.
         attempt = 0 if self._task.reason_code == "step_failed" else self._task.attempt
         running_task.set(
             msgspec.structs.replace(self._task, attempt=attempt, value_json=msgspec.UNSET)
@@ -181,7 +183,7 @@ class Runner:
                 # A fork has replaced this workflow, but someone has moved it back into its queue. So end it again.
                 return self._endings.cancelled(f"it was forked as {successor}", "forked")
             new = entries[1:] if self._machine.has_started() else entries
-            # Replay validates the arguments again. Discard its log lines, so that validators' lines are stored once.
+            # Replay runs the arguments' validators again. Do not capture logs meanwhile, to avoid duplicate lines.
             with attempt_log.get().redirected(None):
                 self._machine = replayed(self._machine, new, self._run_body)
             if self._machine.has_started():
@@ -275,8 +277,8 @@ class Runner:
         now_ms = self._now_ms()
         steps = self._due_steps(now_ms)
         suspect = self._suspect_step(now_ms)
-        # One more expired lease may make the node dead-letter the workflow, whose undos would then never run. If the
-        # workflow is at that point, fail every step that has crashed before, so that it can still compensate.
+        # After too many expired leases, the node dead-letters the workflow, and its undos never run. If only one expiry
+        # is left, fail every step that has crashed before, so that the workflow can still run its undos.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
         for command in steps if suspect is None or is_last_chance else [suspect]:
             crashes = command.crashes + 1
@@ -409,7 +411,8 @@ class Runner:
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
-            # The next claim rereads the last entry to check its cache, so a large entry should not be the last.
+            # Avoid ending the claim with a large journal entry. The next claim rereads the last entry to check that the
+            # cached workflow state is still valid.
             return False
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
@@ -464,7 +467,8 @@ class Runner:
     def _header_for(self, entry: wire.JournalEntry) -> dict[str, Any] | None:
         """Return a header with the new progress if the entry consumes or answers a signal; otherwise None.
 
-        The signal's sender may read the progress as soon as the entry is stored, so both must be stored together.
+        The progress must be stored in the same request as the journal entry, because the signal's sender may read the
+        progress as soon as the entry is stored.
         """
         is_awaited = entry.read or entry.held or entry.replies
         if is_awaited and (self._note_progress() or self._endings.progress):
@@ -474,8 +478,8 @@ class Runner:
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
-            # The next claim reads the last entry again, to check the cached machine. If that entry is large, append an
-            # empty entry, which is cheap to read.
+            # If the last journal entry is large, add an empty entry, which is cheap to read. The next claim rereads the
+            # last entry to check that the cached workflow state is still valid.
             if self._journal.ends_with_large_entry() and not self._machine.recordable():
                 self._defer(self._now_ms(), [], 0)
             completion = self._endings.sleep(self._machine, self._now_ms(), self._refusal)
@@ -531,8 +535,8 @@ class Runner:
         if len(events) > 1:
             events.sort(key=lambda each: each.at)
             count = count_fitting([each.event for each in events])
-            # Save this worker's own events that do not fit into the entry for the next call. Inbox messages and timers
-            # need not be saved, because the next call finds them again.
+            # Some events may not fit into the entry. Put this worker's own events back, for the next call. Inbox
+            # messages and timers can be dropped, because the next call finds them again.
             if left := {id(each) for each in events[count:]}:
                 self._events = [each for each in own if id(each) in left]
                 del events[count:]
@@ -617,7 +621,7 @@ class Runner:
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
-        # A child conflicts if another task holds its key. The value is the change that frees the key, or else None.
+        # The children whose keys are held by other tasks. Each maps to a change that frees its key, or to None.
         conflicts: dict[Command, Change | None] = {}
         while True:
             commands = _limited(self._commands_to_record(fed), max_children)
@@ -642,8 +646,8 @@ class Runner:
             except RaftqError as error:
                 if not inserts:
                     raise
-                # Declaring a child's arguments as already validated needs the permission ``change`` on its queue. So if
-                # permission is denied, retry without that declaration.
+                # A child may carry the flag "arguments are already validated". That flag needs the permission
+                # ``change`` on the child's queue. So if permission is denied, retry without the flag.
                 if isinstance(error, PermissionDenied) and sum(
                     map(children.drop_validated, inserts)
                 ):
@@ -664,8 +668,9 @@ class Runner:
     def _commands_to_record(self, fed: list[wire.Event]) -> list[Command]:
         commands = self._machine.recordable()
         postponed = set(self._postponed_steps())
-        # Steps and children may depend on values that validators have returned, so the journal must store those values
-        # first. If the values overflow this entry, record only timers.
+        # ``decoded`` holds the values that type validators have returned. Steps and children may depend on these
+        # values, so the journal must store the values first. If they do not all fit into this entry, record only
+        # timers.
         if not self._machine.decoded.fit(fed):
             return [command for command in commands if command.kind == "timer"]
         return [command for command in commands if command not in postponed]
@@ -690,9 +695,10 @@ class Runner:
         return bool(with_used_key)
 
     async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
-        """Return the appends that copy the journals of failed children to the children that resume them.
+        """Return the ``Append`` operations that fill the journals of resumed child workflows.
 
-        If a failed child is no longer kept, the child that would resume it is removed from ``inserts``.
+        A failed child is resumed as a new child, which starts with a copy of the failed child's journal. If the failed
+        child is no longer kept, the new child is removed from ``inserts``.
         """
         copies: list[Append] = []
         for command in [command for command in inserts if command.resumes]:
@@ -867,8 +873,8 @@ class Runner:
         if command.row.refusal is not None:
             self._end_command(wire.Failed(number, command.row.refusal))
         elif command.kind == "enqueue" and command.undo is not None and not child:
-            # Nothing was enqueued, because another job holds the key. Fail instead of relying on that job, because its
-            # work may already have been undone.
+            # Nothing was enqueued, because another job holds the key. Fail the enqueue. The other job is no substitute
+            # for the new one, because an undo may already have reversed that job's work.
             error = DependencyError(
                 f"the key of an enqueue with undo= is in use in {command.row.name}:"
                 " catch DependencyError where duplicates are expected"
@@ -888,8 +894,8 @@ class Runner:
     def _end_attempt(self, output: Output, event: Any) -> None:
         """Queue ``event``, the outcome of a step's attempt, for the next journal entry.
 
-        The node refuses the step's streamed output if the store is full, or if this worker has lost the lease. In that
-        case, discard the event, and make the main loop release the workflow's task.
+        There is one exception: the node may have refused the step's streamed output, because the store is full or this
+        worker has lost the lease. Then discard the event, and make the main loop release the workflow's task.
         """
         self._end_command(event)
         if isinstance(event, wire.Retry) and not event.error:

@@ -8,8 +8,8 @@ While a node cannot serve, it has an *outage*. It then fails new and waiting req
 node. The outage ends when a probe completes in time. A late probe does not end it, because the node may still be far
 behind.
 
-Time is counted in ticks of a timer, not read from a clock. This matters for a process that was paused or is short of
-CPU. Such a process reads the replies in its sockets before it can declare an outage.
+Time is counted in ticks of a timer, not read from a clock. This avoids false outages in a process that was paused or is
+short of CPU: the process reads the replies waiting in its sockets before it has counted enough ticks for a timeout.
 """
 
 import asyncio

@@ -17,7 +17,7 @@ _log: Final = logging.getLogger(__name__)
 class WatchedSink:
     """A callback for outcomes, with a check of whether the caller has stopped waiting for them.
 
-    ``uploads`` uses that check to stop sending the parts of an abandoned operation.
+    A large operation is sent in parts. The module ``uploads`` stops sending the parts once the caller no longer waits.
     """
 
     __slots__ = ("_sink", "is_abandoned")

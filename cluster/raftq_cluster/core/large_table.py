@@ -1,8 +1,10 @@
 """Hold millions of tasks by id without the stall of a large dict's resize.
 
-A dict that is full copies all its items at once. With 5.6 million, that takes 0.5 to 1 s, which causes an election
-(``scripts/bench resize``). A plain dict is faster than any class, so the state uses one up to ``MAX_DICT_ITEMS``, and
-only then switches to a ``LargeTable``. The order of its items differs between processes, and nothing may depend on it.
+A full dict grows by copying all its items at once. With 5.6 million items, that blocks the node for 0.5 to 1 s, long
+enough to trigger a leader election (``scripts/bench resize``). ``LargeTable`` avoids this pause, but is slower than a
+plain dict. So the state machine switches to it only above ``MAX_DICT_ITEMS``.
+
+Do not depend on the order of the items in a ``LargeTable``: it differs between processes.
 """
 
 from collections.abc import Iterator, MutableMapping

@@ -40,7 +40,7 @@ class Shards(Protocol):
     def split(
         self, operations: list[Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[Operation], list[Any]]]:
-        """Group operations by shard. Submit each group alone, so that a slow shard delays no other.
+        """Group operations by shard. The caller should submit each group alone, so that a slow shard delays no other.
 
         ``tags`` has one item for each operation, such as the future for its outcome. Each group is returned with its
         tags. Pass ``is_one_queue`` if all operations name the same queue, so that the shard is looked up only once.
@@ -68,7 +68,7 @@ class ServiceApi(Protocol):
 
     @property
     def shards(self) -> Shards | None:
-        """The access to the other shards; None without sharding."""
+        """The router that sends requests to other shards; None without sharding."""
         ...
 
     tenant: str

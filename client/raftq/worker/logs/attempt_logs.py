@@ -1,9 +1,9 @@
-"""Keep the last log lines of each attempt, for the commit that ends the attempt. The job history stores them.
+"""Capture the last log lines of each attempt of a job. The attempt's final commit sends them to the job history.
 
-A line belongs to the :class:`AttemptLog` of the context in which it is logged. A context can outlive its attempt, in a
-background task that later works for other jobs. So an attempt closes its log when it ends.
+Each line goes to the :class:`AttemptLog` of the current ``contextvars`` context. An attempt closes its log when it
+ends. Otherwise a background task that has inherited the context could later add lines about other jobs.
 
-The handler runs in the application's threads, and in signal handlers. It takes no lock and raises no ``Exception``.
+The log handler runs in the application's threads and in signal handlers. It takes no lock and raises no ``Exception``.
 """
 
 import logging
@@ -23,8 +23,8 @@ from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
 STDERR_HANDLER: Final = "raftq.stderr"  # the name of the handler of ``logging_to_stderr``
-# The number of lines to buffer. Each line begins with a time and a level, so more would never fit into
-# ``MAX_LOG_BYTES``.
+# The number of lines to buffer. More lines would exceed ``MAX_LOG_BYTES`` even if they were very short, because each
+# line begins with a time and a level.
 _MAX_LINES: Final = 128
 _NOTE_BYTES: Final = 40  # the space for the note that says how many lines were dropped
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
@@ -79,7 +79,7 @@ def _tail(lines: list[str], count: int, max_bytes: int) -> bytes:
 
 
 class AttemptLog:
-    """The attempt to which a context's log records belong.
+    """The destination of a job attempt's log records: the id of the job, and a buffer for the lines.
 
     ``job_id`` is "" after :meth:`close`. If ``lines`` is None, the records are not stored.
     """
@@ -112,9 +112,10 @@ attempt_log: Final = ContextVar("raftq_attempt_log", default=_CLOSED)
 class JobLogHandler(logging.Handler):
     """Adds each record to the log of the running attempt, if its app has ``logs=``. Other records are ignored.
 
-    A worker adds one to the root logger, unless that has one already. Add your own to a logger that does not
-    propagate, or to the root logger to give it a filter or a formatter. Only the one nearest to a record's logger
-    applies. Each line begins with its time and level.
+    A worker adds a ``JobLogHandler`` to the root logger, unless the root logger already has one. To set a filter or a
+    formatter, add your own instance to the root logger. A logger that does not propagate also needs its own instance.
+
+    If a record reaches several instances, only the first handles it. Each line begins with its time and level.
     """
 
     def handle(self, record: logging.LogRecord) -> bool:

@@ -1,9 +1,10 @@
 """Run statements on a libpq connection from the event loop, each in one round trip.
 
 This module uses psycopg only to connect and to convert values. It avoids psycopg's cursors, because on a timeout they
-ask the server to cancel the statement. That would make a commit stop waiting for its synchronous standby (design
-decision 8). The calls below follow the chapters "Asynchronous Command Processing" and "Pipeline Mode" of libpq's
-manual.
+ask the server to cancel the statement. A cancelled commit stops waiting for the synchronous standby, so its data might
+not be replicated (design decision 8).
+
+The calls below follow the chapters "Asynchronous Command Processing" and "Pipeline Mode" of libpq's manual.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 
-# Prepared statements per connection; any further statement is parsed on each use.
+# The maximum number of prepared statements per connection. Any further statement is parsed on each use.
 _MAX_PREPARED: Final = 100
 _LOST: Final = "the connection was lost"
 _SET_TIMEOUTS: Final = (

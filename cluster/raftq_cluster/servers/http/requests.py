@@ -125,7 +125,7 @@ def query_parameters(raw_query: str) -> list[tuple[str, str]]:
 
 
 def unknown_parameter(name: str, why: str = "") -> Refusal:
-    """Return the error for an unknown query parameter. It is not ignored, because it may be a typo."""
+    """Return the error for an unknown query parameter. Ignoring the parameter instead could hide a typo."""
     shown = name[:MAX_NAME_CHARS_SHOWN]
     detail = f"there is no query parameter {shown!r}"
     return Refusal("invalid", f"{detail}: {why}" if why else detail, field=shown)

@@ -5,10 +5,12 @@ lacks.
 
 1. If none is missing, the agent is not asked.
 2. Otherwise the agent is asked about all missing permissions together. If it allows them, they are granted.
-3. If it refuses, it is asked about each permission alone, and those that it allows are granted. An operation is then
-   still refused, but its error names a permission that is really missing. A listing, or a read of tasks by id, is
-   filtered instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these
-   permissions alone but not together, none is granted.
+3. If it refuses, it is asked about each permission alone, and those that it allows are granted. But if the agent
+   forbids the combination of those permissions, none is granted. If some permissions remain missing:
+
+   - An operation is still refused, but its error names a permission that is really missing.
+   - A listing, or a read of tasks by id, returns only the queues or tasks that the permissions cover.
+
 4. Only the state machine knows which further permissions a move, an ack or a write to a doc set needs. So the agent is
    asked separately about all permissions that the operation could need. The allowed ones are granted too.
 
@@ -17,7 +19,7 @@ machine checks these permissions against the queue that each task is in at that 
 agent's decision cannot evade the policy.
 
 Grants are patterns, so the grant for a queue named "/mail/*" would cover all of "/mail/". The agent is therefore never
-asked about a name that ends with "*". Only the tokens file can allow one.
+asked about a name that ends with "*". Only the tokens file can allow access to such a name.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
 """
@@ -60,9 +62,10 @@ from raftq_cluster.service.waiters import NO_TASKS
 
 # While a claim waits for a task, the policy agent is asked at this interval whether the claim is still allowed.
 WAIT_MS: Final = 30_000
-# If the policy agent refuses a set of permissions, it is asked about each permission separately, which costs one query
-# each. This is the largest set for which that is done; a larger set is denied as a whole. A listing then fails. A read
-# of tasks by id continues with the token's own permissions, because an error would reveal that hidden tasks exist.
+# If the policy agent refuses a set of permissions, the node asks about each permission in a separate query. To bound
+# the number of queries, a set larger than this is denied as a whole. The effect on reads is:
+# - A listing fails.
+# - A read of tasks by id uses only the token's own permissions. An error would reveal that hidden tasks exist.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -101,7 +104,7 @@ class PolicyService(AuthorizedService):
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations from an asyncio task, because the agent's decision must be awaited."""
-        # A token with this prefix has all permissions, so the agent need not be asked.
+        # Skip the agent if the token has all permissions. The tenant name of such a token begins with ``UNLIMITED``.
         if self.tenant.startswith(op.UNLIMITED):
             super().submit(operations, sink)
         else:
@@ -184,7 +187,8 @@ class PolicyService(AuthorizedService):
     async def _submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         async with self._submit_lock:
             results = await asyncio.gather(*map(self._check, operations))
-            # Filter the data in the responses with all permissions that the agent has granted for this batch.
+            # The responses omit data that the client may not see. For that check, give the client every permission that
+            # the agent has granted for any operation of this batch.
             granted = {grant for _, grants in results for grant in grants}
             self._service_with(tuple(granted)).submit_checked(
                 [checked for checked, _ in results], sink
@@ -459,9 +463,9 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
-            # Listing the prefix "/shop" needs ``read`` on "/shop*". That pattern also matches "/shopping", so a policy
-            # that allows only "/shop/" refuses it. So ask for "/shop/*" too. The agent can grant that pattern alone,
-            # and the listing then shows the queues below "/shop/".
+            # For the prefix "/shop", ask for ``read`` on both "/shop*" and "/shop/*". A policy that allows only names
+            # below "/shop/" refuses the first pattern, which also matches "/shopping". The agent can still grant the
+            # second pattern, and the listing then shows the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             patterns += [name for name in query.names if not name.endswith("*")]

@@ -45,8 +45,8 @@ _log: Final = logging.getLogger(__name__)
 # the rows that change meanwhile.
 MAX_RUNNING: Final = 2
 MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
-# A ``Verify`` entry that is older than this when it is applied is being replayed from the log. Nobody waits for its
-# digest, so none is calculated.
+# No digest is calculated for a ``Verify`` entry older than this. Such an entry is only being replayed from the log, so
+# nobody waits for the result.
 STALE_MS: Final = 60_000
 # How long to wait for missing digests when the known ones differ and none has a majority.
 DECIDE_S: Final = 30.0
