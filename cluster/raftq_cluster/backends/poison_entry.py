@@ -64,9 +64,13 @@ class Skipped(NamedTuple):
 class Recovery:
     """Replays a log past the entries on which the state machine raises, and records what it had to leave out.
 
-    ``index`` is the first such entry. Call :meth:`replay` with a freshly loaded snapshot until it returns True.
-    ``builds_rows`` says whether a starting node builds the task rows of outcomes. The replay does the same, so that it
-    raises where a restart raises. ``listener`` gets the events for the job history, and is restarted for each replay.
+    Call :meth:`replay` with a freshly loaded snapshot until it returns True.
+
+    Args:
+        index: the log index of the first entry that raises.
+        builds_rows: whether to build the task rows that operations return. This must match what a restarting node does,
+            so that the replay raises at the same entries as a restart.
+        listener: gets the events for the job history. It is restarted for each replay.
     """
 
     def __init__(
@@ -88,7 +92,7 @@ class Recovery:
         """Apply the entries after a snapshot, and return whether that worked. After False, discard ``machine``.
 
         Raises:
-            StartError: ``index`` is not the first entry that raises.
+            StartError: the log index that was passed to the constructor is not that of the first entry that raises.
         """
         if self._listener is not None:
             self._listener.restart(machine.index, machine.now_ms)
@@ -159,7 +163,8 @@ class Recovery:
         """Check that nodes can run on the replayed state at the time ``now_ms``. The state does not change.
 
         Raises:
-            StartError: the state lacks entries, or the first entry of a node that loads it would raise.
+            StartError: the replay has stopped before the end of the log, or the state machine would raise on the next
+                entry.
         """
         remedy = "Use --export FILE instead, and import the file into a new cluster"
         if self.stopped_at is not None:
@@ -197,8 +202,8 @@ def _apply_and_settle(
     index = machine.index
     marks: list[HistoryEvent] = []
     for count in range(_MAX_EMPTY_ENTRIES):
-        # ``apply`` requires an index above ``machine.index``. Lower that first, so that each iteration can use the same
-        # ``index``.
+        # Every iteration uses the same log index. ``Machine.apply`` accepts only an index above ``machine.index``, so
+        # lower ``machine.index`` first.
         machine.index = index - 1
         marks += machine.apply(
             index, now_ms, machine.prng.state, [] if count else [operations]

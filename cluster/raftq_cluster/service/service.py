@@ -93,8 +93,8 @@ _Answer = TypeVar("_Answer")
 class ServiceState:
     """The state of a service. With shards, a node's ``Service`` and its ``ShardedService`` share one instance.
 
-    Pass ``Service.submit`` as ``submit``, not the sharded version, because the claims that wait at this node are always
-    for its own shard.
+    The function ``submit`` is used for the claims that wait at this node. These claims are always for the node's own
+    shard, so pass the method of the plain ``Service``, not that of the ``ShardedService``.
     """
 
     def __init__(
@@ -211,7 +211,7 @@ class Service:
         ]
 
     def register_callbacks(self) -> None:
-        """Have the backend report the outcomes of waiting claims, events and outages. :meth:`start` calls this."""
+        """Subscribe to the backend's events, outages, and outcomes of waiting claims. :meth:`start` calls this."""
         self._backend.on_handoff(self._waiters.on_handoff)
         self._backend.on_events(self._feed)
         self._backend.on_outage(self._on_outage)
@@ -260,9 +260,10 @@ class Service:
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations in order. ``sink(index, outcomes)`` is called exactly once.
 
-        Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
-        ``Forget``, which deletes idempotency keys, also ends the waiting claims that use these keys. A large operation
-        is uploaded first (``backends.uploads``), so operations from later calls can be applied before it.
+        - Refusals are passed as outcomes, not raised.
+        - A claim does not wait for tasks here; see :meth:`claim`.
+        - A ``Forget`` operation deletes idempotency keys. It also ends the waiting claims that use these keys.
+        - A large operation is sent in parts (``backends.uploads``), so operations from later calls can overtake it.
         """
         if self.quotas.waiters.used:  # skip this search if no claim is waiting
             for operation in operations:
@@ -498,7 +499,7 @@ class Service:
         )
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
-        """Return the known workers, each with the id of the node that it polls; "" for a worker that has ended."""
+        """Return ``(id of the polled node, worker)`` for each known worker. The id is "" if the worker has ended."""
         status = self._backend.status()
         latest: dict[object, tuple[str, WorkerStatus]] = {}
         for member in status.members:
@@ -556,7 +557,7 @@ class Service:
     async def verify(self, entry: int) -> Verification:
         """Compare digests of the states of all nodes.
 
-        Pass 0 as ``entry`` to start a comparison. To poll for its result, pass the log index that the start returned.
+        To start a comparison, pass 0 as ``entry``. To poll for the result, pass the log index from the first reply.
 
         Raises:
             Refusal: ``unavailable`` or ``outcome_unknown``.
@@ -570,7 +571,7 @@ class Service:
         )
 
     async def export_prefix(self, prefix: str) -> AsyncIterator[Sequence[Record]]:
-        """Yield the records of a queue prefix that has been closed to writes, so that it can move to another shard.
+        """Yield the records of a queue prefix that is moving to another shard, and has been closed to writes.
 
         Raises ``Refusal`` as :meth:`Backend.export` describes.
         """
@@ -621,7 +622,7 @@ class Service:
         """Import the state from an export file. ``is_paused`` pauses all queues; ``replaces`` deletes existing data.
 
         Nothing is deleted until the whole file has been verified.
-        A node of a ``shard`` imports only the section of that shard; see :meth:`IncomingFile.open`.
+        If ``shard`` is set, import only that shard's section of the file; see :meth:`IncomingFile.open`.
 
         Raises:
             Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
@@ -640,8 +641,9 @@ class Service:
         )
         async with AsyncExitStack() as stack:
             if replaces:
-                # The copy of the file competes with the log for disk space, so check the free space while copying. Skip
-                # the other storage limits for now, because the existing data is about to be deleted.
+                # Verify the file before deleting anything, and keep a temporary copy to import from. That copy competes
+                # with the log for disk space, so check the free space while copying. Skip the other storage limits for
+                # now, because the existing data is about to be deleted.
                 verify = partial(read, check_capacity=self._check_disk)
                 copy = verified_copy(chunks, verify, self.shared.temporary_folder)
                 chunks = await stack.enter_async_context(copy)
@@ -702,7 +704,7 @@ class Service:
         return self._refusal_if_full(self._backend.load()) is not None
 
     def _lacks(self, load: Load) -> str:
-        """Return the exhausted resource for which new tasks are refused (see ``Capacity.lacks``), or ""."""
+        """Return which resource has run out (see ``Capacity.lacks``), or "" if there is room for new tasks."""
         # Use the lowest memory limit of all replicas, because each holds all tasks, and cannot refuse a committed task.
         max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
         if load.memory_bytes >= max_bytes:

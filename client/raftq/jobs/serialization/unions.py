@@ -4,7 +4,7 @@ JSON has no classes, so the decoder chooses a class by the object's keys. After 
 The writer therefore stores two pieces of metadata with the value:
 
 - ``members``: how many instances of each class are in each field.
-- ``rivals``: all classes of the unions to which those classes belong.
+- ``rivals``: the classes that could be confused. For a ``Paid`` in ``Paid | Refunded``, these are both classes.
 
 The reader counts the instances again. If a field now has fewer of one class and more of another, the reader refuses
 the value. Two kinds of code changes are tolerated:
@@ -37,10 +37,10 @@ def name_in(class_id: str) -> str:
 
 
 def union_meta(members: dict[str, int], hint: Hint) -> ValueMeta:
-    """Return the metadata with which a reader can check that it has chosen the right members of unions.
+    """Return the metadata that lets a reader check that it has decoded each union as the right class.
 
-    ``members`` counts the classes in the value, and ``rivals`` lists all classes of their unions. Return {} if no class
-    in the value belongs to a union.
+    The key "members" counts the instances of each class in the value. The key "rivals" lists all alternatives in the
+    unions that contain these classes. Return {} if no class in the value belongs to a union.
     """
     unions = [hint.rivals[class_id] for class_id in classes_in(members) if class_id in hint.rivals]
     return {"members": members, "rivals": sorted(set().union(*unions))} if unions else {}
@@ -57,8 +57,8 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
         return
     read = Counter(found)
     for record, field in omitted_fields(value, json):
-        # The writer has counted only the class instances in the JSON. So subtract the instances that decoding has added
-        # as the default of a missing field. Instances that a validator has set still count.
+        # Leave the defaults of missing fields out of the comparison, because the writer has counted only the class
+        # instances that are in the JSON. If a validator has set the missing field, keep its instances in the count.
         if field not in getattr(record, "model_fields_set", ()):
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]
@@ -81,10 +81,10 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
 def _by_field(
     members: dict[str, int], others: dict[str, int], key_of: Callable[[str], str]
 ) -> dict[str | None, Counter[str]]:
-    """Group the class counts in ``members`` by the field that holds the instances.
+    """Group the counts of class instances by field: turn ``{"FIELD:CLASS_ID": n}`` into ``{FIELD: {class: n}}``.
 
-    ``others`` has the counts to compare with. A field that is missing there may have been renamed, so all such fields
-    share the group None.
+    The caller compares ``members`` with ``others``, which has the same form. A field that is missing from ``others``
+    may have been renamed, so all such fields are grouped under the key None.
     """
     shared = {key.rpartition(":")[0] for key in others}
     groups = defaultdict[str | None, Counter[str]](Counter)

@@ -28,11 +28,13 @@ _pools: Final[set["DaemonThreads"]] = set()  # the running pools of all event lo
 
 
 async def wait_for_threads(timeout_s: float) -> bool:
-    """Wait up to ``timeout_s`` for this event loop's handlers that run in threads. Return whether there were any.
+    """Wait up to ``timeout_s`` for this event loop's threaded handlers to finish.
 
-    The clock of ``raftq.testing`` calls this, so that it does not move the time while a handler works.
-    Handlers that have ended since the last call count too, because the event loop may not have handled their results.
-    Each handler is waited for only once: later calls ignore a handler that did not finish in time.
+    The clock of ``raftq.testing`` calls this, so that it does not move the time while a handler works. Each handler is
+    waited for only once: later calls ignore a handler that did not finish in time.
+
+    Return True if there was a handler to wait for. Also return True if a handler has ended since the last call, because
+    the event loop may not have processed its result yet.
     """
     loop = asyncio.get_running_loop()
     pools = [pool for pool in list(_pools) if pool.loop is loop]

@@ -13,14 +13,15 @@ from typing import Final
 from raftq_cluster.core.tables.first_versions import FirstVersions
 
 MAX_KEPT: Final = 10_000
-# One log entry folds at most this many queues into hash slots. That takes half a millisecond.
+# The most queues that one log entry evicts from ``NumberedQueues.kept``. Evicting this many takes half a millisecond.
 MAX_FOLDS_PER_ENTRY: Final = 1_000
 
 
 class NumberedQueues:
-    """Maps an empty queue's name to its next serial, and to whether TaskQ's protocol created the queue.
+    """Remembers the next serial (integer task id) of each empty queue.
 
-    A queue that TaskQ created has fifo as its default order. That flag is lost when the queue is evicted from ``kept``.
+    The dict ``kept`` maps a queue's name to ``(next serial, made by TaskQ)``. The flag says that the queue was created
+    through TaskQ's protocol, which makes fifo its default order. Evicting a queue from ``kept`` loses the flag.
     """
 
     __slots__ = ("first_serials", "kept")
@@ -68,13 +69,14 @@ class NumberedQueues:
         If the queue is used again, it may skip some serials (integer task ids), but never repeats one.
         """
         next_serial, _ = self.kept.pop(name)
-        # ``end`` expects the last serial that was used, and adds 1 itself.
+        # Subtract 1, because ``first_serials.end`` takes the last serial that was used, not the next serial.
         self.first_serials.end(name, next_serial - 1)
 
     def skip(self, count: int) -> None:
         """Skip the next ``count`` serials of all empty queues, for the operation ``SkipSerials``.
 
-        The PostgreSQL backend applies that operation after losing log entries, which may have assigned these serials.
+        The PostgreSQL backend applies that operation after it has lost log entries. The lost entries may have assigned
+        serials, which must not be assigned again.
         """
         for name, (next_serial, made_by_taskq) in self.kept.items():
             self.kept[name] = (next_serial + count, made_by_taskq)

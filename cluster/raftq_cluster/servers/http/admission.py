@@ -6,10 +6,12 @@ A browser on the node's machine can reach the node, and it runs the scripts of e
 without tokens checks three headers that a script cannot set. :func:`check_host_and_origin` checks the first two:
 
 - ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
-- ``Host`` must be a loopback name. A site can point its own name at this machine (DNS rebinding), and its page would
-  then have the right ``Origin``. Also, some other addresses reach this machine, such as ``0.0.0.0``. They would bypass
-  the next check, because without TLS, browsers send ``Sec-Fetch-Site`` only to loopback names. The ``Host`` check
-  applies to all clients, not only browsers.
+- ``Host`` must be a loopback name. This applies to all clients, not only browsers. It stops two attacks:
+
+  - A site points its own name at this machine (DNS rebinding). Its page would then pass the ``Origin`` check.
+  - A page calls this machine at another address, such as ``0.0.0.0``. That would bypass the ``Sec-Fetch-Site`` check,
+    because without TLS, browsers send that header only to loopback names.
+
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
   The other site could not read the response, but would learn that there is one. So the router calls
   :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.
@@ -119,7 +121,7 @@ class Client:
 
 
 def bearer_token(request: web.BaseRequest) -> str:
-    """Return the token in a request's ``Authorization`` header. Raises as :func:`parse_authorization`."""
+    """Return the token in a request's ``Authorization`` header. See :func:`parse_authorization` for the errors."""
     return parse_authorization(request.headers.get(HEADER, ""))
 
 

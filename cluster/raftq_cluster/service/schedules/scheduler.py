@@ -35,7 +35,7 @@ CLAIMANT: Final = "raftq-scheduler"
 # milliseconds.
 _SLICE_SIZE: Final = 10
 # Under sustained load, the scheduler rests after each batch for as long as the batch took, to leave CPU time to
-# clients. This caps that rest, because a longer batch has mostly waited for the leader or the database.
+# clients. This is the longest such rest. A batch that takes longer has mostly waited for the leader or the database.
 _MAX_BATCH_S: Final = 1.0
 # How long the scheduler may work at full speed before it starts to rest between batches. This allows for bursts, such
 # as the many schedules that are due on the hour.
@@ -127,8 +127,8 @@ class Scheduler:
             if not number % _SLICE_SIZE:
                 await asyncio.sleep(0)
         _, outcomes = await self._service.run(modifications)
-        # Release the schedules whose modifications were refused, to try them again. Record no error for a conflict,
-        # which only means that a run or the schedule has just changed.
+        # Release the schedules whose modifications were refused, to try them again. Record no error for the code
+        # "dependency", which only means that the schedule or one of its runs has just changed.
         retries = [
             _postponed(row, "" if outcome.code == "dependency" else outcome.detail)
             for row, outcome in zip(rows, outcomes, strict=True)
@@ -176,7 +176,8 @@ class Scheduler:
 def _postponed(row: TaskRow, error: str) -> op.Modify:
     """Return the modification that releases a schedule for another attempt.
 
-    After an error, the delay grows with the time for which the schedule is overdue, up to ``MAX_RETRY_MS``.
+    After an error, the next attempt is delayed. The more overdue the schedule is, the longer the delay, up to
+    ``MAX_RETRY_MS``.
     """
     overdue_ms = MAX_RETRY_MS
     with suppress(*UNREADABLE):

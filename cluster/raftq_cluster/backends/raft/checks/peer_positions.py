@@ -35,7 +35,10 @@ class LogPosition(NamedTuple):
 
 
 class PeerPositions:
-    """The highest position that each data directory has reported. ``known`` holds the positions loaded from disk."""
+    """Tracks the highest log position that each member has reported, by the id of the member's data directory.
+
+    The argument ``known`` holds the positions that were loaded from disk.
+    """
 
     def __init__(self, known: Mapping[str, LogPosition]) -> None:
         self.known = dict(known)  # by data_dir_id

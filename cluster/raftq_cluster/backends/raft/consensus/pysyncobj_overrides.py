@@ -2,8 +2,10 @@
 
 raftq uses the library's election trigger, vote rules and step-down timer. It replaces the log, the commit index,
 sending, applying, proposing and compaction by overriding the private methods in ``OVERRIDES``. ``library_check`` makes
-sure that the installed library is the one for which these overrides were written. ``pysyncobj_core`` drives the result.
-The library's requests, such as sending a vote, go to the ``CoreCallbacks``, which ``member.Consensus`` implements.
+sure that the installed library is the one for which these overrides were written.
+
+The module ``pysyncobj_core`` uses this subclass. When the library needs something done, such as sending a vote, the
+subclass calls the ``CoreCallbacks``, which ``member.Consensus`` implements.
 """
 
 import hashlib
@@ -33,8 +35,8 @@ Node: TypeAlias = node.Node
 # Indexed by the number that PySyncObj uses for each Raft state.
 ROLES: Final = (FOLLOWER, CANDIDATE, LEADER)
 
-# All private names of the library that raftq uses, as our name -> the library's name. raftq replaces OVERRIDES, calls
-# METHODS, and reads or sets FIELDS.
+# The next three dicts list all private attributes of PySyncObj that raftq uses. Each maps our name to the library's.
+# raftq replaces the methods in ``OVERRIDES``, calls those in ``METHODS``, and reads or sets the fields in ``FIELDS``.
 OVERRIDES: Final = {
     "send_append_entries": "_SyncObj__sendAppendEntries",
     "may_elect": "_SyncObj__connectedToAnyone",
@@ -207,7 +209,8 @@ class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has 
         self._log.append(term, command)
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802 - the library's name
-        return self._memory.base_index  # unused: ``PatchedSyncObj.commit_index`` discards it
+        # The value does not matter, because the setter of ``PatchedSyncObj.commit_index`` ignores it.
+        return self._memory.base_index
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
         """Do not store the commit index.

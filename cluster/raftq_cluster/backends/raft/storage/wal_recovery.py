@@ -192,9 +192,12 @@ def _read_header(data: bytes, seed: int, path: Path) -> SegmentHeader | None:
 def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[SegmentScan]]:
     """Return the number of the log's oldest segment (its floor), and the segments from there on.
 
-    Each MARK record names a floor, and ``floors`` has all of these candidates. Try the highest first: read the segments
-    from there up to the first gap or damage, and accept the candidate if a MARK in them names it. A MARK beyond the gap
-    or damage does not count: it was never synced, so no segment was deleted because of it.
+    Each MARK record stores a floor, so there can be several candidates (``floors``). Try each one, highest first:
+
+    1. Read the segments from the candidate up to the first gap or damage.
+    2. Accept the candidate if these segments contain a MARK with that same floor.
+
+    A MARK beyond the gap or damage is ignored. It was never synced, so no segment was deleted because of it.
 
     If no candidate is accepted, take the highest. ``_check_nothing_lost`` then decides whether data is missing.
     """
@@ -244,7 +247,7 @@ def _missing_data_error(
     directory: LogDirectory, current: list[SegmentScan], kept: list[SegmentScan], floor: int
 ) -> CorruptError:
     """Return the error that names the missing data, when a MARK says that more was synced than was found."""
-    # The data is missing either at the end of the last kept segment, or from the start of the next one, ``number``.
+    # The data is missing either at the end of the last segment in ``kept``, or from the start of the following segment.
     number = floor + len(kept)
     following = [scan for scan in current if scan.number == number]
     if kept and (kept[-1].damage or any(scan.header for scan in following)):

@@ -18,7 +18,7 @@ Secret = Callable[[], bytes]
 
 
 class Credentials(NamedTuple):
-    """The cluster secret and the TLS context that have authenticated a connection; b"" and None if it used none."""
+    """What a connection was authenticated with: the cluster secret (or b""), and the TLS context (or None)."""
 
     secret: bytes
     context: SSLContext | None
