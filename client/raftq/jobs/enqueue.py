@@ -1,8 +1,8 @@
-"""Send the inserts of jobs. The cluster decides what happens if a job's ``key=`` is in use, in the same request.
+"""Enqueue jobs by sending their inserts to the cluster.
 
-If the job is a duplicate, its handle gets the id of the existing job. So the id of a job with a key is final only
-after the response. An insert that depends on such a job may have been prepared earlier, for example in a batch.
-:func:`resolved` replaces the outdated ids in that insert.
+The cluster checks whether a job's ``key=`` is in use as part of the insert. If the job is a duplicate, its handle gets
+the id of the existing job. So if job A has a key, A's id can change when the response arrives. A job that depends on A
+may already have been prepared with the old id, for example in a batch. :func:`resolved` replaces such outdated ids.
 """
 
 from collections.abc import Mapping, Sequence
@@ -43,7 +43,7 @@ class PendingJobs:
         """Add a job. Jobs with the same key are merged: the first wins, unless a later one has ``replace``.
 
         Raises:
-            InvalidRequest: a job of another named group has the key.
+            InvalidRequest: an earlier job has the same key, and the two jobs have different, non-empty groups.
             ValueError: a replacement waits for the job that it replaces, directly or indirectly.
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job

@@ -87,7 +87,7 @@ def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
 
 @contextmanager
 def around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
-    """Run the ``def`` middlewares around the block, the first one outermost."""
+    """Run the synchronous middlewares around the ``with`` block. The first middleware is the outermost."""
     failure: BaseException | None = None
     with ExitStack() as stack:
         for middleware in middlewares:

@@ -1,11 +1,11 @@
-"""Write the output of a claim to its task's stream, in batches.
+"""Write the output that a running job or workflow emits to its task's stream, in batches.
 
 Each attempt of a job or of a step has an :class:`Output`. All outputs of a claim share a :class:`StreamWriter`, which
 has at most one request in flight, and sends one every ``BATCH_INTERVAL_S``. The first chunk, a full batch and the end
 of an attempt are sent without that delay. The committer retries a request until its outcome is known.
 
-If a batch is refused, its attempts fail and their later chunks are dropped. So the stream has all output of a
-successful attempt, and a prefix of the output of any other attempt.
+If a batch is refused, each attempt with chunks in that batch fails, and its later chunks are dropped. So the stream has
+all output of a successful attempt, and a prefix of the output of any other attempt.
 
 Any thread can emit. The worker may interrupt such a thread at any point, so there is no lock: threads only append to a
 deque, and everything else runs in the event loop.
@@ -33,9 +33,10 @@ BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
 # A batch takes chunks until it reaches this size, so its last chunk can take it over the limit.
 MAX_BATCH_BYTES: Final = 256 * 1024
-# How long a batch is retried while the store is full. Then the attempt ends, without counting a failure.
+# How long a batch is retried while the cluster's store is full. After this time, the job is snoozed: its attempt ends,
+# but does not count as a failure.
 FULL_STORE_WAIT_S: Final = 10.0
-# The delay before the next attempt, if a full store has ended an attempt.
+# How long a job is snoozed if its output could not be written because the store was full.
 FULL_STORE_PAUSE: Final = "1m"
 
 # The signature of ``Committer.submit_waiting``.
@@ -139,16 +140,16 @@ class StreamWriter:
         return next((output.error for output in outputs if output.error), None)
 
     def keep(self) -> Emit:
-        """Return a ``keep`` event for the job's commit, which says that the job's next run continues this output.
+        """Return a ``keep`` event, which tells readers that the job's next run continues the output written so far.
 
-        Flush the output before calling this.
+        The caller commits the event when the job snoozes. Flush the output before calling this.
         """
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
 
     def last_part(self, chunks: Sequence[Raw]) -> Emit:
-        """Return an ``Emit`` that stores ``chunks`` in the claim's final commit.
+        """Return an ``Emit`` that appends ``chunks`` to the stream, for use in the commit that ends the claim.
 
-        The caller must have flushed all outputs before.
+        Flush all outputs before calling this.
         """
         return Emit(self._task.id, self._task.claims, self._offset, chunks)
 
@@ -228,8 +229,8 @@ class StreamWriter:
                 self._flushes -= 1
                 if not item.done():
                     item.set_result(None)
-            # Drop the chunks of an output that has failed or is flushed. A thread can outlive its attempt, and its
-            # chunks must not appear in the output of the next attempt.
+            # Drop the chunk if its output has failed or was already flushed. A job's thread can keep emitting after its
+            # attempt has ended, and these late chunks must not appear in the next attempt's output.
             elif output.error is None and not (output.flushed and output.flushed.done()):
                 batch.setdefault(output, []).append(item)
                 count = count + 1

@@ -42,8 +42,8 @@ V = TypeVar("V")
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
-# The wait that is sent if the caller passes ``wait=0``. It is above 0, because the node reports whether a signal was
-# received only to a request that waits.
+# The shortest wait for a signal to be received. ``wait=0`` is rounded up to this value, because the node reports
+# whether a signal was received only if the request has a positive wait.
 _MIN_WAIT_S: Final = 0.001
 
 
@@ -54,7 +54,7 @@ class Replayable(Protocol):
 
 
 class WorkflowHandle(Job[R_co]):
-    """A workflow that was enqueued. ``result`` and ``status`` are those of a :class:`~raftq.Job`."""
+    """A handle to an enqueued workflow. ``result`` and ``status`` work as they do for a :class:`~raftq.Job`."""
 
     def _selection(self) -> dict[str, Any]:
         """Return the fields that name this workflow in a request."""
@@ -89,8 +89,8 @@ class WorkflowHandle(Job[R_co]):
             SignalDropped: with ``wait``, if the value has the wrong type, or the workflow has ended without reading
                 it, had already failed, or does not exist.
             SignalConflict: with ``wait``, if an earlier signal with this id had another value.
-            SignalTimeout: the signal is still buffered after ``wait``, or until the failed workflow is requeued.
-                That includes the value of a typed ``Signal`` that waits for a worker with compatible code.
+            SignalTimeout: the signal is stored, but still unread. Either ``wait`` has passed, or the workflow has
+                failed and must be requeued first. A typed ``Signal`` may be waiting for a worker with compatible code.
             OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
             Reject: you pass ``wait`` inside a job or a step, which must not wait. Nothing is sent.
             TypeError: the value is not JSON-serializable, or does not have the type of its ``Signal``.
@@ -113,12 +113,12 @@ class WorkflowHandle(Job[R_co]):
     ) -> T:
         """Send a signal that has a ``reply``, and return the workflow's reply once it is durable.
 
-        Such a signal is called an update. Updates and other signals share one order. Invalid arguments and a full inbox
-        raise as in :meth:`send`.
+        Such a signal is called an update. Updates and other signals are received in the order in which they were sent.
+        Invalid arguments and too many unread signals raise the same errors as in :meth:`send`.
 
         Args:
-            id: a retry with the same id and value is not applied again, and gets the same reply or rejection. A restart
-                remembers the last 1,000 ids, and the newest 256 KiB of their replies.
+            id: a retry with the same id and value is not applied again, and gets the same reply or rejection. After
+                ``flow.restart``, the workflow remembers the last 1,000 ids, and the newest 256 KiB of their replies.
             timeout: how long to wait; at most 4 minutes.
 
         Raises:
@@ -127,8 +127,8 @@ class WorkflowHandle(Job[R_co]):
                 not exist.
             SignalConflict: an earlier request with this ``id`` had another value. That one was applied, or still can
                 be.
-            UpdateUnanswered: the body has received it, but has ended, failed or restarted without an answer, or has
-                discarded the request. Or the reply is no longer kept.
+            UpdateUnanswered: the body has received the update, but there is no reply. The body has ended, failed,
+                restarted or discarded the update without replying, or the reply is no longer kept.
             SignalTimeout: there is no answer yet, but the update can still be applied. Retry with the error's ``id``.
             OutcomeUnknown: retry with the same ``id``. If you gave none, it is the error's ``idempotency_key``.
         """
@@ -182,7 +182,7 @@ class WorkflowHandle(Job[R_co]):
         sort_sets(value, encoded)
         wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
         send = partial(client.signal_workflow, name, encoded, meta=meta, by=by, **self._selection())
-        # With ``InMemoryApp``, no worker runs while the sender waits. So send, run the workflow here, and ask again.
+        # ``InMemoryApp`` runs no worker during the wait. So send the signal, run the workflow, then fetch the outcome.
         in_memory = app_state(self.function.app).in_memory if wait_s else None
         try:
             start = self._start()
@@ -265,20 +265,23 @@ class WorkflowHandle(Job[R_co]):
         """Start a fork: a new workflow that reuses the steps before ``step``, and runs the remaining steps again.
 
         ``read().steps`` has the step numbers. By default, the fork continues where this workflow has failed or was
-        cancelled, or at the first step that was undone. It takes over the key, the undos of the reused steps, and the
-        answers to updates from before ``step``.
+        cancelled, or at the first step that was undone. The fork inherits the workflow's key, the undos of the reused
+        steps, and the answers that updates got before ``step``.
 
-        From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code. If
-        this workflow has read or dropped signals since that step, the fork needs those signals again. The fork starts
-        at once, even if this workflow was delayed. The current code's timeout restarts, and other timers keep the time
-        that they had left. A dead-lettered original becomes cancelled.
+        From ``step`` on, the fork has new idempotency keys, new random values and the patches of the current code.
+        Signals that this workflow has read or dropped since that step must be sent again.
+
+        The fork starts at once, even if this workflow was delayed. The workflow's timeout starts over, with the
+        duration from the current code. Other timers keep their remaining time. If this workflow was dead-lettered, it
+        becomes cancelled.
 
         Raises:
-            ValueError: the fork is refused, for one of these reasons. The workflow is running and matches its code. It
-                was already forked, or has lost its key to a newer workflow. A requeue must first retry an undo. The
-                workflow's parent has failed, or was cancelled or forked. There is no such step, or an earlier step
-                cannot be reused. Without ``step``, three more reasons apply. The workflow only lacks compatible code.
-                The fork could repeat a successful step that was not compensated. The fork could contradict an answer.
+            ValueError: this workflow cannot be forked: it is running with compatible code, was already forked, is a
+                child workflow, has lost its key to a newer workflow, or has an unfinished undo (requeue to retry it).
+            ValueError: ``step`` does not exist, or an earlier step cannot be reused.
+            ValueError: you must pass ``step`` explicitly. That is the case if the workflow has not failed but only
+                lacks compatible code, if the fork could repeat a successful step that was not undone, or if the fork
+                could contradict an answer that a signal's sender already has.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

@@ -1,7 +1,8 @@
 """Notice that this process did not run for a while, as in a paused VM, after SIGSTOP, or under heavy swapping.
 
 Workers could not renew their leases meanwhile, but the log shows no sign of it: there was no election, and no slow
-write. So a backend asks the detector before it appends an entry, and then logs an outage (``core.tables.lease_grace``).
+write. So a backend checks for a freeze before it appends an entry. If there was a freeze, the backend records an outage
+in the log, which extends the leases (``core.tables.lease_grace``).
 """
 
 import asyncio

@@ -4,8 +4,8 @@ A *dialect* is the protocol of another task queue that a node also speaks. Some 
 ``operations`` also apply only to dialects:
 
 - ``serial`` of Insert and Claim: the task gets the next integer id of its queue (1, 2, 3, …). No id is used twice.
-- ``batches_groups`` of Claim: in the order ``strict``, the claim takes as many tasks of a group as it can before it
-  turns to the next group. The group is free again when none of them is held (SQS).
+- ``batches_groups`` of Claim: if the queue's order is ``strict``, the claim takes as many tasks as it can from one
+  group before it turns to the next. A group can be claimed again when none of its tasks is held (SQS).
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).
 - ``lease_ms`` of Claim is negative: the lease is the absolute value, but at least one second unless the queue's
   settings have another minimum (EntroQ).
@@ -41,8 +41,8 @@ NACK: Final = "nack"
 class Settle(NamedTuple):
     """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, regardless of its claimant.
 
-    ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed
-    before. It can still be completed after its lease has expired.
+    ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed at
+    least once. An ack or a nack works even after the lease has expired.
     """
 
     kind: Annotated[int, SETTLE]

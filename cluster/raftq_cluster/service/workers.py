@@ -39,8 +39,8 @@ MAX_CLAIMS: Final = 8
 # The most queue names that the list of workers may contain. It is limited because the list is sent to the other nodes
 # every second. If several workers poll the same set of queues, these names count only once.
 MAX_NAMES: Final = 5_000
-# How long the node warns after it has dropped a running worker from its full list of workers. That worker will claim
-# again within this time. If the list is then still full, the warning is renewed.
+# If the list of workers is full and a running worker is dropped from it, the node shows a warning for this long. The
+# dropped worker will claim again within this time, which renews the warning if the list is still full.
 WARNING_MS: Final = 60_000
 
 
@@ -107,7 +107,7 @@ class Workers:
         return wait
 
     def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
-        """Return when a worker was first seen. A process keeps that time when it reconnects, also to another node."""
+        """Return when a worker was first seen. This time is not reset when a process reconnects to any node."""
         now_ms = self._now_ms()
         if not is_process(name):
             # This name is not unique to one process, so an earlier worker with the same name may be unrelated. Treat

@@ -61,7 +61,7 @@ ALLOWANCE_ROUND_TRIPS: Final = 7
 
 
 class Engine:
-    """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues.
+    """Runs member ``node_id`` of a Raft group. ``applier`` starts from the snapshot that precedes the log.
 
     ``consensus`` runs the Raft protocol with the peers. Its ``leading_term`` is 0 until it has initialized its leader
     state, which happens shortly after ``is_leader`` becomes true. ``core`` is the Raft core, which holds the commit
@@ -309,7 +309,9 @@ class Engine:
         return index <= self.core.commit_index or self._config_log.memory.holds(index, term)
 
     def install(self, index: int, term: int, machine: Machine, members: Members) -> bool:
-        """Install a durable snapshot of entry ``index`` if it is newer than the state. Return True if installed.
+        """Install a durable snapshot that covers the log up to ``index``. Return whether it was installed.
+
+        The snapshot is ignored if this node has already committed ``index``, or if the engine has stopped.
 
         If the log holds ``(index, term)``, the entries after it are kept, because they may have been acknowledged.
         Proposals that were sent to a leader fail with ``outcome_unknown``, because the snapshot may include them.
@@ -391,15 +393,15 @@ class Engine:
         self._guard(self._after_sync)
 
     def _after_sync(self) -> None:
-        """Run a round now that a disk sync has finished.
+        """Run a round after a disk sync has finished.
 
-        A leader skips the round if it has nothing to write and cannot commit until a peer acknowledges.
+        A leader skips the round if it has nothing to write, and is only waiting for its peers to acknowledge entries.
         """
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._forwarding.queue:
-            # A follower normally delays applying entries while a sync runs. On a busy follower, this round starts the
-            # next sync at once, so the delay would repeat and the follower would fall behind. So disable it here.
+            # A follower normally postpones applying entries while a sync is running. Do not postpone here: a busy
+            # follower starts its next sync in this very round, so it would postpone again and again, and fall behind.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
@@ -421,8 +423,8 @@ class Engine:
         # If this node is the leader, this call also queues the proposals of its own clients for step 2.
         self._forwarding.update_leadership()
         if has_applied:
-            # ``note_responded`` treats later proposals as the clients' next requests. So it must come after
-            # ``update_leadership``, which queues the proposals that have already arrived.
+            # Let group commit wait for the next requests of the clients that were just answered. Do this after
+            # ``update_leadership`` has queued the older proposals, or those would be counted as new requests.
             self._group_commit.note_responded()
         if self.transfer.transferee:
             # Advancing can end the leadership transfer, so ``transferee`` is checked again below.
@@ -536,8 +538,8 @@ class Engine:
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:
             self._note_full(error)
-            # Reject the proposals, but not the claims that were added to them. Those claims still wait at their own
-            # nodes, which submit them when tasks are ready.
+            # Reject only ``proposals``, not the extra claims in ``with_claims``. Each of those claims keeps waiting at
+            # the node that received it, and that node submits it when a task is ready.
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))

@@ -63,6 +63,6 @@ class PlanTable:
         return [plan for plans in self.by_queue.values() for plan in plans.values()]
 
     def of_prefix(self, prefix: str) -> list[Plan]:
-        """Return the plans of a prefix, sorted by queue and group."""
+        """Return the plans of all queues whose first path segment is ``prefix``, sorted by queue and group."""
         own = [plans for queue, plans in self.by_queue.items() if prefix_of(queue) == prefix]
         return sorted([plan for plans in own for plan in plans.values()])

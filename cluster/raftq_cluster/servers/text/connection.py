@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
 
     Args:
         authenticator: authenticates the client and gives access to the service.
-        limits: all connections of this server.
+        limits: tracks and limits all connections of this server.
         ack_terminator: see :data:`AckTerminator`.
     """
 
@@ -168,8 +168,8 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Answer the requests received so far, then close.
 
-        Waiting claims get an empty result at once, because the client may be gone. A task claimed for a dead client
-        would be blocked until its lease expires. For the same reason, a large request is dropped.
+        The client may be gone, so large requests that are still being replicated are cancelled, and waiting claims get
+        an empty result at once. A task claimed for a dead client would be blocked until its lease expires.
         """
         self._has_received_eof = True
         if self._state is _State.LINGERING:
@@ -232,8 +232,8 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
-        # Normally the connection stops reading when ``_may_start`` is False, so requests that get here may start. But
-        # it keeps reading while a large request is in flight, so check for that case (``_large_bytes``).
+        # There is no need to call ``_may_start`` here, because the connection reads no input while that is False. The
+        # exception is that reading continues while a large request is in flight, so check ``_large_bytes``.
         can_start = self._rate_limit is None and not (self._pending or self._large_bytes)
         if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)
@@ -336,8 +336,8 @@ class Connection(asyncio.Protocol):
 
         Call this after every change of that state. An extra call is harmless.
 
-        The connection reads if new requests could start. While a large request is in flight, it also reads until the
-        next request is pending, so that it can answer pings and notice a disconnect.
+        Normally the connection reads input only while new requests could start. But it keeps reading while a large
+        request is in flight, to answer pings and notice a disconnect. Reading always pauses while a request is pending.
         """
         if self._state in (_State.LINGERING, _State.LOST):
             return

@@ -27,8 +27,9 @@ from raftq_cluster.service.checks.effects import EFFECTS
 # The length of a request's fingerprint (a hash of its content). ``protocol.requests`` uses the same length.
 _FINGERPRINT_BYTES: Final = 8
 _NOT_FOR_CLIENTS: Final = Refused("forbidden", "clients cannot send this operation")
-# These kinds of operation are frequent, so they are normally logged without the token's name. The name is added in two
-# cases: the operation has a header anyway (as for an idempotency key), or the state machine must check a permission.
+# Operations that normally go into the log without a header that names the client's token, because they are so frequent.
+# The token is named only if the operation has a header anyway (for example, for an idempotency key), or if the state
+# machine must check a permission.
 _UNSIGNED: Final = frozenset({op.CLAIM, dialect.SETTLE})
 
 

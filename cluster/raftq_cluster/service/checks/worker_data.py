@@ -32,7 +32,7 @@ WORKER_FIELDS: Final = frozenset(
 def protected_queues(modify: op.Modify, grants: Grants = ()) -> Iterator[str]:
     """Yield the queues in which a modification writes data that is reserved for workers.
 
-    Skip the queues on which the grants have ``change``.
+    Skip the queues for which ``grants`` includes the permission ``change``.
     """
     for insert in modify.inserts:
         if not allows(grants, CHANGE, insert.queue) and (

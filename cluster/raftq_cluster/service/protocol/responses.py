@@ -169,26 +169,26 @@ def checked(outcome: Outcome, index: int, type_: type[T]) -> T:
 
 
 def render_claim(index: int, outcome: Outcome) -> wire.ClaimReply:
-    """Return the reply to a claim. Raises as :func:`checked`."""
+    """Return the reply to a claim. Raises ``Refusal`` if the outcome is not a success."""
     tasks = checked(outcome, index, Claimed).tasks
     is_gone = isinstance(outcome, ClaimReplayed) and not tasks
     return wire.ClaimReply(tasks=_tasks(tasks, with_value=True), gone=True if is_gone else UNSET)
 
 
 def render_configure(index: int, outcome: Outcome) -> wire.Reply:
-    """Return the reply to a change of settings. Raises as :func:`checked`."""
+    """Return the reply to a change of settings. Raises ``Refusal`` if the outcome is not a success."""
     checked(outcome, index, Done)
     return ConfigureReply()
 
 
 def render_forget(index: int, outcome: Outcome) -> wire.Reply:
-    """Return the reply to the deletion of idempotency keys. Raises as :func:`checked`."""
+    """Return the reply to the deletion of idempotency keys. Raises ``Refusal`` if the outcome is not a success."""
     checked(outcome, index, Done)
     return wire.ForgetReply()
 
 
 def render_modify(index: int, outcome: Outcome) -> wire.ModifyReply:
-    """Return the reply to a modification. Raises as :func:`checked`."""
+    """Return the reply to a modification. Raises ``Refusal`` if the outcome is not a success."""
     modified = checked(outcome, index, Modified)
     reply = wire.ModifyReply(
         inserted=_tasks(modified.inserted, with_value=False),
@@ -223,7 +223,7 @@ def render_modify_and_claim(index: int, outcomes: Sequence[Outcome]) -> wire.Mod
 
 
 def render_renew(index: int, outcome: Outcome) -> wire.RenewReply:
-    """Return the reply to a renewal. Raises as :func:`checked`."""
+    """Return the reply to a renewal. Raises ``Refusal`` if the outcome is not a success."""
     renewed = checked(outcome, index, Renewed)
     return wire.RenewReply(
         renewed=_tasks(renewed.renewed, with_value=False),
@@ -235,7 +235,7 @@ def render_renew(index: int, outcome: Outcome) -> wire.RenewReply:
 
 
 def render_claim_docs(index: int, outcome: Outcome) -> docs.ClaimDocsReply:
-    """Return the reply to a claim of sets of docs. Raises as :func:`checked`."""
+    """Return the reply to a claim of sets of docs. Raises ``Refusal`` if the outcome is not a success."""
     claimed = checked(outcome, index, DocsClaimed)
     return docs.ClaimDocsReply(
         sets=[set_document(row) for row in claimed.sets],

@@ -104,8 +104,9 @@ class Store:
         self.index = client.status().index
 
     async def ask(self, verb: str, document: wire.Document, queue: str = "") -> Any:
-        """Execute a request. With ``queue``, it sees only that function's work, dead-letter and done queues.
+        """Execute an API request, and return its reply.
 
+        If ``queue`` is given, the request sees only the work, dead-letter and done queues of that queue's function.
         Pass ``queue`` when you read a known task again by its id, because a task in another shard can have the same id.
         """
         service = self._within(queue) if queue else self._service
@@ -160,9 +161,10 @@ class Store:
         return waits_of(rows[0]) if rows else None
 
     async def write(self, task: wire.Task, document: wire.ModifyRequest) -> None:
-        """Apply a modification that may touch only the queues of the workflow function to which ``task`` belongs.
+        """Apply a modification, with access only to the queues of ``task``'s workflow function.
 
-        So the write fails if the task has since moved elsewhere, or if a task of another function has reused its id.
+        This restriction makes the write fail if the task has left those queues since it was read, or if its id now
+        belongs to a task of another function.
         """
         await self.ask("modify", document, task.queue)
 
@@ -328,7 +330,7 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
 
 
 def render_signal(index: int, outcome: Outcome) -> api.DeliveryReply:
-    """Return the reply to a signal. Raises as :func:`render_start`."""
+    """Return the reply to a signal. Raises ``Refusal`` if the outcome is not a success."""
     modified = responses.checked(outcome, index, Modified)
     (posted,) = modified.posted
     reply = api.DeliveryReply(id=posted.id, accepted=posted.accepted)
@@ -430,8 +432,8 @@ async def _is_retry(store: Store, function: str, id_: str) -> bool:
 async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
     """Handle a fork request for ``old``, which has already been forked.
 
-    If the copying of the existing fork's journal was interrupted, return that fork's id, so that the caller completes
-    it. Otherwise raise ``invalid``, because a workflow can be forked only once.
+    If the existing fork has only part of its journal, and ``step`` is 0 or matches that fork, return the fork's id. The
+    caller then copies the rest. Otherwise raise ``invalid``, because a workflow can be forked only once.
     """
     id_ = successor_of(old)
     task = await store.by_id(id_)

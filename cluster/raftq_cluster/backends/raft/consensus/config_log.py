@@ -138,7 +138,7 @@ class ConfigLog:
         self._on_change()
 
     def forget_before(self, index: int) -> None:
-        """Forget the member lists and formats that were superseded at or before ``index``, which is committed."""
+        """Forget member lists and formats that were superseded at or before ``index``. That index must be committed."""
         while len(self._formats) > 1 and self._formats[1].log_index <= index:
             self._formats.pop(0)
         count_before = len(self._lists)

@@ -1,4 +1,4 @@
-"""Apply committed log entries to this node's state machine, and call the sinks of the callers with the outcomes.
+"""Apply committed log entries to this node's state machine, and deliver the outcomes to the waiting callers.
 
 A sink is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
 calls it. Exceptions from sinks, and from the listeners for events and claimable tasks, are logged and ignored. But if
@@ -80,7 +80,7 @@ class Applier:
         # Set if applying an entry has raised. ``machine`` may then be half changed, and must not be used.
         self.poison: PoisonEntryError | None = None
         self._command_crc = 0  # the CRC-32 of the command that is being applied
-        self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
+        self._chains = [0] * CHAINS_KEPT  # ring buffer of recent ``machine.applied_hash`` values
         self._chains_from = index  # the first log index that has a hash in ``_chains``
         self._record_chain()
         # To avoid decoding an entry, its operations are looked up in ``_appended`` or with ``_pop_proposal``.
@@ -129,7 +129,7 @@ class Applier:
         self._pop_proposal = pop_proposal
 
     def note_appended(self, index: int, appended: Appended) -> None:
-        """Cache the parts of an appended entry to avoid decoding it. Another leader may still overwrite the entry."""
+        """Cache the parts of an entry that this node has appended, so that ``apply`` need not decode the entry."""
         self._appended[index] = appended
 
     def replace(self, machine: Machine, index: int, members: tuple[Member, ...]) -> None:
@@ -172,7 +172,7 @@ class Applier:
         self._record_chain()
 
     def chain_at(self, index: int) -> int | None:
-        """Return the applied hash at a recent entry; None if the entry is too old or not applied yet."""
+        """Return the running hash of the entries up to ``index``; None if ``index`` is too old or not applied yet."""
         if max(self._chains_from, self.index - CHAINS_KEPT + 1) <= index <= self.index:
             return self._chains[index % CHAINS_KEPT]
         return None
@@ -181,13 +181,13 @@ class Applier:
         self._chains[self.index % CHAINS_KEPT] = self.machine.applied_hash
 
     def _apply_noop(self, index: int, command: bytes) -> None:
-        """Record a possible outage: a no-op follows an election or a stall, in which clients could not renew leases.
+        """Apply a no-op entry. It marks an election or a stall, during which clients could not renew their leases.
 
-        Unlike all other entries, a no-op is not added to the applied hash. Do not change that, or nodes of different
-        versions would compute different hashes.
+        Unlike all other entries, a no-op is not added to ``machine.applied_hash``. Do not change that, or nodes of
+        different versions would compute different hashes.
         """
         del index, command
-        # Leases get a grace period, which starts at the next entry that contains operations.
+        # Give clients a grace period to renew their leases. It starts at the next entry that contains operations.
         self.machine.grace.interrupt()
 
     def _apply_config(self, index: int, command: bytes) -> None:
@@ -212,7 +212,7 @@ class Applier:
         else:
             now_ms, seed, known, segments = self.decode(command)
         local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
-        unread: set[int] = set()  # positions whose outcomes no client of this node reads
+        unread: set[int] = set()  # positions of the proposals that this node need not answer
         for position, proposal in enumerate(known):
             # If the proposal is unknown here or was forwarded by another node, this node has no client to answer.
             if proposal is None or proposal.forwarded_by:
@@ -243,7 +243,10 @@ class Applier:
     def decode(
         self, command: bytes
     ) -> tuple[int, int, list[Proposal | None], list[Sequence[Operation]]]:
-        """Return an entry's time and seed, its proposals (None where unknown), and the operations of each proposal."""
+        """Decode an entry into its time, its random seed, its proposals, and the operations of each proposal.
+
+        The list of proposals has None for each proposal that this node does not hold in memory.
+        """
         origins, entry = log_entries.decode_proposals(command)
         now_ms, seed, encoded_segments = self.formats[self.machine.rules].split_entry(entry)
         if len(origins) != len(encoded_segments):
