@@ -30,7 +30,7 @@ _LIMITS: Final = (
     "batch_wait_ms",
     "batch_per_group",
 )
-# The worker pool of each function and worker for which no pool is specified.
+# Job functions and workers belong to this pool unless they specify another.
 DEFAULT_POOL: Final = "default"
 
 
@@ -119,8 +119,8 @@ class JobConfig:
 
     def is_retryable(self, error: BaseException | None) -> bool:
         """Return whether a job or step is retried after this error, if it has attempts left. Never raises."""
-        # These errors are retried whatever ``retry_on`` says. ``Snooze`` is listed because an exception group can
-        # contain it; this method is never called for a ``Snooze`` that was raised alone.
+        # These errors are retried whatever ``retry_on`` says. A ``Snooze`` gets here only as a member of an exception
+        # group.
         if isinstance(error, RetryError | WorkTimeoutError | Snooze):
             return True
         if type(error) is ExceptionGroup:
@@ -139,9 +139,9 @@ class JobConfig:
 
 
 def refuse_options(names: Iterable[str], target: str, advice: str) -> None:
-    """Raise TypeError if ``names``, the options that would have no effect on ``target``, is not empty.
+    """Reject the options in ``names``, because they would have no effect on ``target``.
 
-    The message drops a unit from the name: ``keep_ms`` becomes ``keep=``.
+    Raise TypeError unless ``names`` is empty. The message omits an option's unit: ``keep_ms`` is shown as ``keep=``.
     """
     if name := max(names, default=""):
         raise TypeError(f"{re.sub('_m?s$', '', name)}= has no effect on {target}: {advice}")

@@ -113,7 +113,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self._spec = JobSpec(config, (ItemArguments if config.batch_size else Arguments)(function))
         self._spec.arguments.is_external = config.is_external
         self.name = queue.rpartition("/")[2]
-        # ``options()`` returns a copy of this object in which this field holds the options for new jobs.
+        # The options for new jobs. This dict is empty, except in the copies that ``options()`` returns.
         self._options: CallOptions = {}
 
     def __repr__(self) -> str:
@@ -156,13 +156,14 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 with these arguments. A running job ends first, and is not retried.
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
-            after: run the job when these jobs have succeeded, plus ``delay``. While one is dead-lettered, it waits. If
-                one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are
-                waited for automatically.
+            after: run the job when these other jobs have succeeded and ``delay`` has then passed. If one of them is
+                dead-lettered, the job keeps waiting. If one of them is cancelled, is deleted or expires, the job is
+                cancelled. Jobs that you pass as arguments are waited for automatically.
             after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
-            priority: of this function's jobs, those with a higher priority run first; the default is 0. It has no
-                effect between functions, so give an urgent one its own ``pool``. With an ``order`` other than
-                ``"priority"``, a job refuses it, and a workflow only passes it on to its children.
+            priority: jobs with a higher priority run first; the default is 0. Only jobs of the same function are
+                compared, so give an urgent function its own ``pool``. If the function sets an ``order`` other than
+                ``"priority"``, a job function raises TypeError, and a workflow only passes the priority to its
+                children.
             group: a customer, a tenant or the like. Groups share the workers, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
             expires: cancel the job if no worker has started it within this time after it was due, even if ``at``
@@ -226,7 +227,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
-            InvalidRequest: a job of another named ``group`` holds the ``key``.
+            InvalidRequest: the ``key`` is in use by a job of a different ``group`` (only if both jobs have a group).
             Unavailable: no node responded within the app's ``timeout``. The job is not enqueued.
             OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, it is safe to retry.
         """
@@ -245,9 +246,11 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
         """Return a handle for the job with this id, or with this key. Sends no request.
 
-        Several jobs can use one key over time, so a handle by key looks the job up at each call. It finds the oldest
-        job that has not ended, or the latest job if all have ended. A job with ``replace=True`` may be waiting for the
-        key. In that case, the methods ``cancel`` and ``result`` and the option ``after=`` also cover the waiting job.
+        Several jobs can use one key over time. So if you pass a key, the handle looks the job up again at each call. It
+        finds the oldest job that has not ended, or the latest job if all have ended.
+
+        A replacement (a job enqueued with ``replace=True``) may be waiting for that job to end. The methods ``cancel``
+        and ``result`` and the option ``after=`` then also cover the replacement.
         """
         if id is not None and key is None:
             return self._handle_class(self, id)
@@ -264,19 +267,23 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
         The result is None if the schedule is paused or has ended.
 
-        ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. ``options(key=…)`` names
-        the schedule. Another call with the same key replaces the schedule, but a paused schedule stays paused, and a
-        due run stays due. The next run moves only if the times have changed, so the call is safe to repeat. It takes
-        effect at once, even in a job or in ``app.batch()``. If the arguments have changed, a previous run that is still
-        waiting is cancelled at the next scheduled time. A schedule without further runs is deleted.
+        ``schedule`` is a :class:`~raftq.Schedule`, a cron expression in UTC, or an interval. The call takes effect at
+        once, even in a job or in ``app.batch()``. A schedule without further runs is deleted.
+
+        Name the schedule with ``options(key=…)``. Another call with the same key replaces the schedule, by these rules:
+
+        - A paused schedule stays paused, and a due run stays due.
+        - The next run moves only if the schedule's times have changed, so the call is safe to repeat.
+        - If the arguments have changed, a previous run that is still waiting is cancelled at the next scheduled time.
 
         Runs get the options ``group``, ``priority``, ``keep``, ``expires`` and ``history``, but not the key.
         To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.
 
         Raises:
-            TypeError: there is no ``key``, you gave another option, an argument is a job, or as for :meth:`aenqueue`.
+            TypeError: ``key`` is missing, an option is not listed above, or an argument is a job. Also raised for the
+                same reasons as in :meth:`aenqueue`.
             ValueError: the schedule is invalid.
-            InvalidRequest: the key's schedule has another group, or its jitter exceeds a week.
+            InvalidRequest: the key is in use by a schedule of another group, or the jitter exceeds a week.
             TooLarge: the arguments and headers exceed 16 KiB as JSON.
         """
         return await bridge_of(self.app.client).arun(self._scheduling(schedule, args, kwargs))
@@ -291,7 +298,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Delete the schedule with this key, and return whether there was one. Runs that are already enqueued are kept.
 
         Raises:
-            InvalidRequest: you gave ``options(group=…)``, and it is empty or None, or the schedule has another group.
+            InvalidRequest: the group passed to ``options(group=…)`` is empty, is None, or differs from the schedule's.
         """
         return await bridge_of(self.app.client).arun(self._unscheduling(key))
 
@@ -408,9 +415,9 @@ def _dispatch(job: Job[Any], insert: Insert, *, is_async: bool) -> object:
     if connection is not None and insert.after:
         raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
     if connection is not None and not is_in_memory(app):
-        # The cluster checks the job's key only after the caller's transaction commits. If the key is in use, no job
-        # with the new id is created. So make the handle look the job up by key. A job with a group is the exception,
-        # because that lookup could find another tenant's job.
+        # Make the handle find the job by key, because a job with the new id may never exist: the cluster checks the key
+        # after the caller's transaction commits, and skips the job if the key is in use.
+        # If the job has a group, keep using the id, because a lookup by key could find another tenant's job.
         ref_of(job).is_by_key = bool(job.key) and not insert.group
         return _insert_in_transaction(connection, insert)
     bridge = bridge_of(app.client)
@@ -464,8 +471,8 @@ def prepare(
     ref.dependencies = dependencies
     if job.is_replacement:
         _check_replacement(options)
-    # Send the options ``keep`` and ``expires`` with each job. The cluster also has per-function values, which workers
-    # store. But those values may be missing or come from another release.
+    # Send the options ``keep`` and ``expires`` with each job. Workers do register each function's defaults with the
+    # cluster, but those defaults may be missing or come from another release of the app.
     keep_ms = kept_for_ms(function)
     expires_ms = options.get("expires_ms", spec.config.expires_ms)
     insert = Insert(
@@ -529,11 +536,11 @@ def _after_needs(options: CallOptions, *, has_parents: bool) -> AfterNeeds | Non
 def _encode_arguments(
     function: JobFunction[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any] | None, dict[str, Job[Any]]]:
-    """Encode the arguments of a call. Return the task's value, the job header, and the parents by id.
+    """Encode the arguments of a call. Return the task's value, the job header, and the jobs among the arguments, by id.
 
-    A parent is a job that is passed as an argument. A worker can decode it only if its parameter has the type hint
-    ``Job``, so raise TypeError if that hint is missing. To detect this, the arguments are encoded and decoded again:
-    ``encode_hook`` collects all parents, and ``decode_hook`` collects those with the hint.
+    Raise TypeError if a job is passed to a parameter without the type hint ``Job``, because a worker could not decode
+    that argument. To detect this, the arguments are encoded and decoded again. Encoding finds all the jobs, while
+    decoding finds only the jobs whose parameters have the hint.
     """
     arguments = spec_of(function).arguments
     if (scalars := arguments.encode_scalars(args, kwargs)) is not None:
@@ -638,10 +645,10 @@ def stored_key(key: object) -> str:
 
 
 def _try_defer(job: Job[Any], insert: Insert) -> bool:
-    """Try to hand a new job to the running job or to the open batch, to be enqueued later. Return whether that worked.
+    """Try to postpone the enqueuing of a new job. Return False if the caller must send the job now.
 
-    The running job takes the new job only if both have the same queue and key. The new job then becomes a follow-up;
-    see ``RunState.add_follow_up``.
+    If the currently running job has the same queue and key, the new job is left for that job to commit when it ends
+    (see ``RunState.add_follow_up``). Otherwise the new job is offered to the open ``app.batch()``, if there is one.
     """
     if (run := active_run.get()) is not None:
         current = run.state()

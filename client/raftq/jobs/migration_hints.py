@@ -1,4 +1,4 @@
-"""Map the names of Celery, RQ, Dramatiq and others to raftq's equivalents, for error messages."""
+"""Suggest raftq's equivalent when code uses an option or attribute from Celery, RQ, Dramatiq or a similar library."""
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -41,7 +41,7 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
         "unique lock": "FUNCTION.options(key=…).enqueue(…)",
     }
 )
-"""Maps other libraries' job options to the equivalent of each in raftq, for errors of ``@app.job``."""
+"""Maps other libraries' job options to raftq's equivalents. Used when ``@app.job`` gets an unknown option."""
 CALL_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "countdown defer_by run_in": "delay=",
@@ -57,7 +57,7 @@ CALL_OPTION_EQUIVALENTS: Final = _split_keys(
         "timeout time_limit job_timeout": "@app.job(timeout=…)",
     }
 )
-"""Maps other libraries' enqueue options to the equivalent of each in raftq, for errors of ``JobFunction.options``."""
+"""Maps other libraries' enqueue options to raftq's equivalents. Used when ``options()`` gets an unknown option."""
 CALL_OPTION_NAMES: Final = (
     "key",
     "replace",
@@ -152,7 +152,7 @@ class MigrationHints:
 def check_options(
     function_name: str, given: Iterable[str], known: Collection[str], equivalents: Equivalents
 ) -> None:
-    """Raise a TypeError for an unknown option, which names raftq's equivalent.
+    """Raise TypeError if an option is unknown. The message suggests raftq's equivalent, or lists the valid options.
 
     Args:
         function_name: the name of the function in the error, such as ``@app.job``.
@@ -174,7 +174,10 @@ def check_options(
 def reject_unknown_options(
     function_name: str, equivalents: Equivalents
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that calls :func:`check_options` with the keyword-only parameters of a function."""
+    """Return a decorator that makes a function reject unknown keyword arguments with a helpful TypeError.
+
+    Only the function's keyword-only parameters count as known. See :func:`check_options`.
+    """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         known_options = [

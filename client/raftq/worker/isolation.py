@@ -1,15 +1,15 @@
 """Run a task alone if it may be crashing its workers.
 
-A task is such a *suspect* if its leases have expired twice in a row.
+A task whose lease has expired twice in a row is called a *suspect*.
 
-A crash lets the leases of all tasks in the process expire, so it does not show which task caused it. A suspect
-therefore starts only when the worker's other runs have ended, and the worker claims nothing until the suspect has ended
-too. A healthy suspect then finishes, and only a task that causes crashes reaches ``max_expired_leases``.
+When a worker process crashes, the leases of all its tasks expire, so nobody can tell which task caused the crash. A
+suspect therefore starts only when the worker's other runs have ended, and the worker claims nothing until the suspect
+has ended too. A healthy suspect then finishes, and only a task that causes crashes reaches ``max_expired_leases``.
 
 The worker holds the suspect's lease while it waits for the other runs. Special cases:
 
-- Another task may crash the process during the wait. So the suspect's count of expired leases is lowered by one for
-  that time, and such a crash only restores the count.
+- Another task may crash the process during the wait. That crash must not count against the suspect, so the worker
+  lowers the suspect's count of expired leases by one until the wait is over.
 - If a claim returns several suspects, the worker keeps one, and releases the others with unchanged counts.
 - If the worker stops, it releases the suspect with an unchanged count.
 - If other runs are still active after ``MAX_WAIT_S``, the worker releases the suspect and resumes claiming. Until those

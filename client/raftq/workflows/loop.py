@@ -40,10 +40,12 @@ _log = logging.getLogger("raftq.worker")
 
 
 class _Unwind(BaseException):
-    """Raised instead of GeneratorExit to close a workflow's body that uses async generators.
+    """Raised instead of GeneratorExit to stop a workflow function that uses async generators.
 
-    Before Python 3.13, GeneratorExit is not raised inside an awaited async generator. A generator that does get it may
-    simply return, and the code that iterates over it would then keep running.
+    GeneratorExit is unreliable for this, for two reasons:
+
+    - Before Python 3.13, it is not raised inside an async generator that is being awaited.
+    - A generator may catch it and simply return. The code that iterates over the generator would then keep running.
     """
 
 
@@ -54,9 +56,9 @@ class _Ordered(asyncio.Future[Any]):
     """
 
     ended_in: float = math.inf
-    """When the future ended, as a count of ``BodyLoop.run`` calls; infinity until then.
+    """The number of the ``BodyLoop.run`` call during which this future ended, or infinity if it has not ended.
 
-    Those calls follow the journal's events, so futures end in the same order in each replay.
+    That method is called for each event in the workflow's journal, so futures end in the same order in each replay.
     """
     _serial: int
     _observers = 0
@@ -128,10 +130,10 @@ _EventLoop: Any = asyncio.AbstractEventLoop
 
 
 class BodyLoop(_EventLoop):  # type: ignore[misc]
-    """The event loop of a workflow's body, which runs callbacks only during a call of ``run``.
+    """The event loop on which a workflow function runs. Callbacks are executed only during a call of ``run``.
 
-    It has no clock. Instead, ``start_timer(at_ms, purpose)`` returns a future that completes when the journal says that
-    the timer has fired.
+    The loop has no clock. Instead, ``start_timer(at_ms, purpose)`` returns a future that completes when the journal
+    says that the timer has fired.
     """
 
     def __init__(self, start_timer: Callable[[int, str], asyncio.Future[Any]]) -> None:
@@ -143,7 +145,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         self._ready: deque[asyncio.Handle] = deque()
         # Ended futures with their callbacks, which ``call_in_order_of_end`` has scheduled.
         self._ended: list[tuple[_Ordered, Any]] = []
-        # The body's async generators, each with the task that has started it.
+        # Maps each async generator of the workflow function to the asyncio task that started the generator.
         self._generators = WeakKeyDictionary[AsyncGenerator[Any, Any], Any]()
         self._start_timer = start_timer
         self._is_closed = False

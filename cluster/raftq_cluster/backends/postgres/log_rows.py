@@ -21,7 +21,8 @@ from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 
-# How many integer task ids each queue skips after a failover, because lost entries may have used them.
+# A database failover can lose the latest log entries, which may have assigned integer task ids. To avoid assigning
+# those ids again, each queue skips this many ids after a failover.
 SERIALS_SKIPPED: Final = 1_000_000
 
 _log = structlog.get_logger(__name__)

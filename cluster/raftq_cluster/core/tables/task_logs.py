@@ -54,7 +54,7 @@ class Chunk:
 
 
 def chunk_id(task_id: str, log: str, start: int) -> str:
-    """Return the id of a chunk. No task has such an id, because it contains spaces."""
+    """Return the id of a chunk. It cannot collide with a task id, because task ids contain no spaces."""
     return f"{task_id} {log} {start}"
 
 
@@ -158,8 +158,8 @@ class TaskLogs:
 
     def __init__(self, id_: str, epoch: int) -> None:
         self.id = id_
-        # A running snapshot needs a copy of these logs before they change, if the snapshot's number is above ``epoch``.
-        # See ``copy_on_write``.
+        # Used for copy on write. Before these logs change, each running snapshot with a higher epoch gets a copy of
+        # them. See the module ``copy_on_write``.
         self.epoch = epoch
         self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
         # Most workflows emit no output, so all start with one shared empty stream. The method ``open_log`` gives a
@@ -237,7 +237,7 @@ class TaskLogs:
         return chunk
 
     def start_of_newest(self, min_bytes: int) -> int:
-        """Return the position up to which the stream can be trimmed while its newest ``min_bytes`` are kept.
+        """Return the position at which to trim the stream, so that at least its newest ``min_bytes`` remain.
 
         The position is a chunk boundary. If the stream is shorter than ``min_bytes``, return the start of the stream.
         """

@@ -1,4 +1,7 @@
-"""The parts of large operations that are not applied yet; ``handlers/uploads`` says how they are used."""
+"""Collect the parts of a large operation until the whole operation can be applied.
+
+A large operation is split over several log entries. Its parts form an *upload*; see ``handlers/uploads``.
+"""
 
 from typing import Final, NamedTuple
 

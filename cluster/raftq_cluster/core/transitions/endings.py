@@ -130,9 +130,13 @@ def free_key(state: State, task: Task) -> None:
 def postpone_collection(state: State, task: Task) -> bool:
     """If an ended task is still needed, postpone its deletion, free its key, and return True.
 
-    A task is needed while an unfinished task needs its result, or while its parent could resume it. A task with an
-    output stream is also needed for a few minutes after its end. The caller must have removed the task from the ready
-    list. The task's version and end time do not change.
+    The task is still needed in any of these cases:
+
+    - An unfinished task needs its result.
+    - It is a failed child workflow that its parent could resume.
+    - It has an output stream, and ended less than ``STREAM_KEEP_MS`` ago.
+
+    The caller must have removed the task from the ready list. The task's version and end time do not change.
     """
     until_ms = task.modified + STREAM_KEEP_MS if owned_logs.has_stream(state, task) else 0
     if need_name(task) in state.links.needed or resumer_of(state, task) is not None:

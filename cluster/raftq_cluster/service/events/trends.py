@@ -3,11 +3,11 @@
 An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it failed, and the task is retried) or
 ``FAILED`` (it failed, and the task is dead-lettered). A queue is *failing* by either of two rules:
 
-* It fails *always*: several attempts were ``RETRIED``, and none has been ``DONE`` since. This rule needs only a few
-  tasks. It holds until a task is done, however long that takes. After a mix of successes and
-  failures, a few retries in a row can be chance. The rule then applies only after five minutes without a success.
+* It fails *always*: several attempts in a row were ``RETRIED``, and none has been ``DONE`` since, however long ago that
+  was. This rule works even for a queue with few tasks. But if the queue had a mix of successes and failures just
+  before, a few retries in a row can be chance. Such a queue must also go five minutes without a success.
 * It fails *often*: many attempts of the last five minutes were ``RETRIED`` or ``FAILED``. This rule finds a bug that
-  hits only some tasks, such as every third. ``failure_runs`` says when that began.
+  hits only some tasks. The module ``failure_runs`` tracks when such failures began.
 
 A queue is *growing* if more tasks are inserted than claimed, step after step.
 """
@@ -21,8 +21,8 @@ from raftq_cluster.service.events.rates import STEP_MS, QueueHistory, Series, Wo
 
 # A queue counts as always failing after this many retries in a row. One or two may be chance.
 MIN_FAILED_IN_A_ROW: Final = 3
-# A queue fails often if, in the last RECENT_STEPS (five minutes), at least MIN_FAILED attempts and at least
-# MIN_FAILURE_RATIO of all attempts have failed. Fewer failures are normal.
+# A queue counts as failing often if at least MIN_FAILED attempts have failed in the last RECENT_STEPS (five minutes).
+# The failures must also make up at least MIN_FAILURE_RATIO of all attempts. Fewer failures are normal.
 RECENT_STEPS: Final = WINDOW_MS // STEP_MS
 MIN_FAILED: Final = 5
 # A queue is reported as growing only after this many 15-second steps of growth, so that one bulk insert does not count.
@@ -36,7 +36,7 @@ class FailingQueue(NamedTuple):
     name: str
     since: int  # when the failures began, rounded down to a whole second
     done: int  # how many tasks have succeeded since the failures began
-    # How many tasks were dead-lettered since the failures began. ``_failing_always`` does not count them, and sets 0.
+    # How many tasks were dead-lettered since the failures began. Left at 0 for a queue reported as always failing.
     dead_lettered: int
 
 

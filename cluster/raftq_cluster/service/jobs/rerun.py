@@ -1,8 +1,9 @@
 """Carry out the verb ``rerun``: enqueue a copy of an ended job, from its task or from its record in the history.
 
-All reads and writes use the client's own permissions. The idempotency fingerprint is computed from the request, not
-from the new job. So a retry gets the outcome of the first attempt, even if the original job has since changed or been
-deleted.
+All reads and writes use the client's own permissions.
+
+A retry with the same idempotency key gets the outcome of the first attempt, even if the original job has since changed
+or been deleted. That works because a retry is recognized by a hash of the request, not by a hash of the copied job.
 """
 
 from typing import Final
@@ -30,7 +31,7 @@ _HAS_JOBS: Final = "its arguments include other jobs"
 async def rerun(
     call: Call, client: ServiceApi, request: api.RerunRequest
 ) -> tuple[int, api.NewJobReply]:
-    """Enqueue the new job. Raises ``Refusal``."""
+    """Enqueue a copy of the ended job ``request.id``, or raise ``Refusal``."""
     check_id(request.id)
     refusal = source = None
     try:

@@ -1,1 +1,1 @@
-"""Keep one tenant or prefix from using up what all share: connections, memory, CPU time and storage."""
+"""Keep one tenant or queue name prefix from using up shared resources: connections, memory, CPU time and storage."""

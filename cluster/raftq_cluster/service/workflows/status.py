@@ -26,9 +26,9 @@ def status_text(task: wire.Task, waits: Waits | None, now_ms: int) -> str:
     """Return what a workflow is doing, such as "waiting for signal approval" or "40 of 150 children done".
 
     Args:
-        task: the workflow's task, from a read. Its value is not needed.
-        waits: its status, if it has one.
-        now_ms: the log time.
+        task: the workflow's task. The task's value may be omitted.
+        waits: the status that the workflow's worker has stored, if any.
+        now_ms: the current log time.
     """
     state = task.state
     if state in ("finished", "failed", "cancelled"):

@@ -49,9 +49,9 @@ _log: Final = logging.getLogger(__name__)
 
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
-# A proposal above this size can block a slow link for so long that the node declares an outage. Outages normally fail
-# pending proposals. A large one that was already sent is exempt while the leader is alive, because a retry would block
-# the link again.
+# Sending a proposal above this size can block a slow link for so long that the node assumes an outage. In an outage,
+# the node normally fails all pending proposals. But a retry of a large proposal would only block the link again. So
+# while the leader is alive, the node keeps waiting for the large proposals that it has already sent.
 LARGE_BYTES: Final = 256 << 10
 _BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
@@ -119,7 +119,7 @@ class ProposalForwarding:
     # --- called by the engine -----------------------------------------------------------------
 
     def update_leadership(self) -> None:
-        """Empty the leader's queue if the leadership has changed. On the leader, queue its own waiting proposals."""
+        """Empty ``queue`` if the leadership has changed. If this node leads, add local proposals to ``queue``."""
         self.claims.update_leadership()
         consensus = self._consensus
         term = consensus.leading_term
@@ -137,7 +137,7 @@ class ProposalForwarding:
         self._local_proposals.take_back_unsent(local)
 
     def send_round(self) -> None:
-        """On a follower, forward the waiting proposals to the leader. After a reconnect, resend the pending ones."""
+        """On a follower, forward unsent proposals to the leader. After a reconnect, also resend those in flight."""
         if self._local_proposals.is_empty:
             self._reconnected.clear()  # no proposal was in flight, so none was lost
             return
