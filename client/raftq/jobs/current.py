@@ -96,8 +96,8 @@ class CurrentJob(MigrationHints):
             raise ValueError(
                 f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
-        # If a run's first assignment only repeats the progress of an earlier run, do not store it. A write counts as
-        # progress, so a job that reports the same value in every run would never appear to be stuck.
+        # Skip the write if this run's first value equals the value that an earlier run has stored. Every write is taken
+        # as a sign that the job is advancing, so repeating the same value in each run would hide a stuck job.
         is_first = not self._state.channel.has_progressed
         if not (is_first and text == msgspec.json.encode(self._header.get(job_state.PROGRESS))):
             self._state.store(job_state.PROGRESS, encoded)
@@ -106,9 +106,13 @@ class CurrentJob(MigrationHints):
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Thread-safe, and never blocks.
 
-        Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be
-        stored, the run does not succeed. Each further run begins with a ``retry`` event, unless the previous run has
-        set its :attr:`progress` and raised ``Snooze``. A job that has emitted notices its cancellation within a second.
+        Chunks are stored in order, in batches every 50 ms. All chunks are stored before the job ends. If a chunk cannot
+        be stored, the run does not succeed.
+
+        When the job runs again, readers of the stream first get a ``retry`` event. That event is left out if the
+        previous run set :attr:`progress` and raised ``Snooze``.
+
+        Once a job has called this method, it notices a cancellation within a second.
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
@@ -149,10 +153,13 @@ class CurrentJob(MigrationHints):
         The follow-up inherits this job's headers. It also inherits ``group`` and ``priority``, unless you set them with
         ``options``.
 
-        The follow-up can reuse this job's key. If this job has ``keep``, also pass ``replace=True``; otherwise the
-        follow-up is dropped as a duplicate. If another caller has replaced this job meanwhile, that replacement runs
-        instead of the follow-up. Any other key is checked as in ``enqueue``, but only when this job finishes. So the
-        returned handle cannot tell whether the follow-up is a duplicate.
+        If the follow-up has a key, there are two cases:
+
+        - It reuses this job's key. That is allowed, but if this job has the ``keep`` option, you must pass
+          ``replace=True``, or the follow-up is dropped as a duplicate. If another caller has replaced this job
+          meanwhile, that caller's job runs instead of the follow-up.
+        - It has a different key. The key is checked as in ``enqueue``, but only when this job finishes. So the returned
+          handle cannot tell whether the follow-up is a duplicate.
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.

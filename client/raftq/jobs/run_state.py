@@ -32,8 +32,8 @@ from raftq.worker.calls.handlers import Context, HandlerFunction, channel_of
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.outcomes.completions import with_lists
 
-# A job's follow-ups and other changes are sent in the request that finishes the job. So one operation of that request
-# is reserved for the job's own task, and ``_OWN_BYTES`` for the request's other fields.
+# One request finishes a job and also carries the job's follow-ups and other changes. These additions must leave room
+# for the rest of the request: one operation for the job's own task, and ``_OWN_BYTES`` for the other fields.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
 _OWN_BYTES: Final = 4096
 
@@ -41,7 +41,7 @@ _log: Final = logging.getLogger("raftq.worker")
 
 
 class FinalCommitSize:
-    """Adds up the follow-ups and other changes in the request that finishes a job, to enforce its size limits."""
+    """Checks that a job's follow-ups and other changes fit into the one request that finishes the job."""
 
     def __init__(self) -> None:
         self._operations = 0
@@ -110,7 +110,7 @@ class RunState:
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
         self.is_in_shared_call = False  # whether the job runs in a batch with other jobs
         self._function = function
-        # For the final commit: what ``then`` and ``modify_on_success`` have collected, and its size.
+        # The follow-up jobs and other changes to commit when the job succeeds, and their total size.
         self._follow_ups = enqueue.PendingJobs()
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
@@ -127,8 +127,8 @@ class RunState:
     def store(self, name: str, value: object) -> None:
         """Set a field of the job's header. The worker writes it to the cluster, so that the next run finds it.
 
-        A node whose store is full lets a task grow by only 400 bytes, and the progress may take 300 of them. So any
-        other field, such as that of an adapter for another library, must grow by less than 100 bytes.
+        Keep the fields small. When a node's store is full, a task may grow by only 400 bytes. The job's progress can
+        use 300 bytes, which leaves less than 100 for other fields.
         """
         self.header[name] = self.new_fields[name] = value
         self.channel.change_contents(job_header=self.new_header())
@@ -152,8 +152,8 @@ class RunState:
             if self._keeps_key() and not job.is_replacement:
                 self._drop_duplicate(job, insert)
                 return
-            # The follow-up reuses this job's key, which the final commit frees anyway. So let it replace only a failed
-            # job. The rule "replace" could delete a job that another caller has enqueued with this key meanwhile.
+            # The follow-up reuses this job's key. It does not need the mode "replace", because finishing this job frees
+            # the key. That mode could even delete a job that someone else has enqueued with the key meanwhile.
             insert.if_key_exists = "replace_failed"
         if ref_of(job).waits_for_key():
             raise MisuseError(
@@ -171,7 +171,7 @@ class RunState:
         self._follow_ups.add(job, insert)
 
     def _keeps_key(self) -> bool:
-        """Return whether this job has ``keep``, and so still holds its key after it has ended.
+        """Return whether this job's key stays in use after the job has ended, because of the ``keep`` option.
 
         A follow-up with the same key is then a duplicate. The worker has to detect that itself, because a node accepts
         such a follow-up in the commit that ends the job.
@@ -258,10 +258,10 @@ class RunState:
         return Modification(**merged_fields)
 
     async def _resolve(self, _task: Task, error: DependencyError) -> Modification:
-        """Rebuild a refused commit without its duplicate follow-up jobs, whose keys are already in use.
+        """Rebuild the job's final commit after the node has refused it because of a duplicate follow-up job.
 
-        The node refuses a commit if one follow-up depends on a duplicate (:func:`raftq.jobs.enqueue.inserts_of`). In
-        the new commit, that follow-up depends on the existing job with the same key.
+        This happens if follow-up B depends on follow-up A, and an existing job already has A's key (see
+        :func:`raftq.jobs.enqueue.inserts_of`). The new commit leaves A out, and makes B depend on the existing job.
         """
         ask = partial(enqueue.without_existing, prepared=self._follow_ups.prepared(), refusal=error)
         return self._commit(await bridge_of(self._function.app.client).arun(ask))

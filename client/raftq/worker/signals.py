@@ -12,10 +12,10 @@ from raftq.platforms import register_at_fork
 
 SAME_REQUEST_S: Final = 1.0  # signals within this time count as one request to stop
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# State for the fork hooks at the end of this module. ``_handled_signals`` are reset to their default action in a forked
-# child. ``_pids_with_handlers`` has this process's id while it is inside ``call_on_stop_signals``. A boolean would not
-# work, because a forked child would inherit it.
+# The signals that are reset to their default action in a forked child, by the fork hooks at the end of this module.
 _handled_signals: set[int] = {*_STOP_SIGNALS}
+# Contains this process's id during ``call_on_stop_signals``, which activates the fork hooks. A boolean flag would not
+# work, because a forked child would inherit it.
 _pids_with_handlers: set[int] = set()
 
 
@@ -51,7 +51,9 @@ def restoring_signal_handlers() -> Iterator[None]:
 
 @contextmanager
 def call_on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
-    """Call ``on_signal`` on SIGTERM and SIGINT until the running event loop closes. Enter it in the main thread.
+    """Make SIGTERM and SIGINT call ``on_signal``. Use this context manager only in the main thread.
+
+    The signal handlers stay installed after the ``with`` block, until the running event loop closes.
 
     If a child process is forked inside the ``with`` block, SIGTERM and SIGINT have their default actions in that child.
     The same applies to the signals that were passed to ``install_signal_handlers``.

@@ -7,7 +7,8 @@ from collections import deque
 from typing import Final, NamedTuple
 from uuid import UUID
 
-# How many of its recent hashes a node keeps for comparisons. This exceeds the entries logged between two heartbeats.
+# A node keeps its hashes for this many recent log entries, to compare them with the hashes in other nodes' heartbeats.
+# The log grows by fewer entries than this between two heartbeats.
 ENTRIES_KEPT: Final = 10_000
 
 

@@ -1,15 +1,16 @@
-"""Work out how much disk space is left for new tasks on the replicas that a commit needs.
+"""Work out how much disk space the cluster has left for new tasks.
 
 Every replica stores every task, so it is not enough to check the disk of the node that receives an insert. Each member
-keeps a reserve of disk space for draining the backlog, and reports its *room*: its free space beyond that reserve. A
-write needs the leader and a majority of the voters. This module picks the reachable voters with the most room as that
-majority. The cluster's room is the smallest room among the leader and those voters. When it is negative, new tasks are
-refused.
+keeps a reserve of disk space for draining the backlog, and reports its *room*: its free space beyond that reserve.
+
+A write needs a *quorum*: the leader and a majority of the voters. For that majority, this module picks the reachable
+voters with the most room. The cluster's room is the smallest room in the quorum. When the cluster's room is negative,
+new tasks are refused.
 
 Reports arrive once a second, and a second of writes can exceed the reserve. So the reported room is reduced by the log
 entries that the member had not applied yet, and by the proposals in flight.
 
-A follower outside that majority may run out of room. It stops taking entries while it still has space to receive a
+A follower outside the quorum may run out of room. It stops taking entries while it still has space to receive a
 snapshot. When the backlog has shrunk, it catches up from a snapshot (``Compactor.serve_full_follower``).
 """
 
@@ -25,8 +26,8 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 
 # Disk bytes used per byte of log: the log byte itself, and its copy in a value file or in the next snapshot.
 GROWTH: Final = 2
-# The size of an insert in the log, not counting the task's value. It is used to estimate the number of tasks from the
-# log's size. That number matters because each task reserves ``DRAIN_BYTES`` of disk space.
+# The size of an insert in the log, without the task's value. It is used to estimate how many tasks the new log entries
+# hold, and thus how much disk space those tasks reserve (``DRAIN_BYTES`` each).
 MIN_INSERT_BYTES: Final = 40
 # New tasks must leave at least this many log segments' worth of disk space free: one for the log to grow, one for a
 # snapshot, and one for the segment in use.
@@ -36,7 +37,8 @@ MIN_RESERVE_SEGMENTS: Final = 3
 class _Reading(NamedTuple):
     """A measurement of a member's disk space for new tasks.
 
-    ``log_bytes`` is the value of this node's ``log.appended_bytes`` that the measurement corresponds to.
+    The measurement accounts for this node's log up to ``log_bytes``, a past value of ``log.appended_bytes``. The space
+    for later entries must still be subtracted from ``room_bytes``.
     """
 
     room_bytes: int
@@ -71,8 +73,8 @@ class DiskSpace:
         # that follower. A negative value means that part of the reserve may be used.
         self._floor = reserve_bytes(reserve * 3 // 4, segment_bytes) - reserve
         self._growth = GROWTH  # disk bytes used per byte of log
-        # The latest disk space reading of each member. ``_quorum`` is the lowest reading among the members that a
-        # commit needs, and ``_measured`` is this node's own.
+        # ``_readings`` has each member's latest disk space reading. ``_quorum`` is the reading of the quorum member
+        # with the least space. ``_measured`` is this node's own reading.
         self._readings: dict[str, _Reading] = {}
         self._quorum = self._measured = _Reading(sys.maxsize, 0, "")
         self.measure_at_bytes = 0
@@ -97,9 +99,10 @@ class DiskSpace:
             self._record(peer, report.storage.disk_room_bytes, report.applied)
 
     def _record(self, id_: str, room_bytes: int, applied: int) -> None:
-        """Store a member's free space, and find the fullest of the members that a commit needs.
+        """Store a member's free space, and find the quorum member with the least space.
 
-        That member stays the fullest until the next call, because appends use the same space on every member.
+        The quorum consists of the leader and a majority of the voters, choosing the reachable ones with the most space.
+        The result stays valid until the next call, because new log entries use the same space on every member.
         """
         log = self._log
         consensus = self._engine.consensus
@@ -119,22 +122,22 @@ class DiskSpace:
         return reading.room_bytes - self._growth * (self._log.appended_bytes - reading.log_bytes)
 
     def room(self) -> NodeLimit:
-        """Return the cluster's disk space for new tasks, minus the proposals in flight.
+        """Return the cluster's disk space for new tasks, minus the space that pending Raft proposals will use.
 
-        A node knows only its own proposals, so it assumes that every other member has as many.
+        This node knows only its own pending proposals. It assumes that every other member has the same amount pending.
         """
         in_flight_bytes = self._growth * self._engine.pending_bytes * len(self._engine.members)
         return NodeLimit(self._room_of(self._quorum) - in_flight_bytes, self._quorum.node)
 
     def may_append(self, size_bytes: int) -> bool:
-        """Return whether this node, as a follower, takes entries of this size.
+        """Return whether this follower should accept ``size_bytes`` of new log entries, given its disk space.
 
-        It always takes them if its space for new tasks stays at or above ``_floor``. Below that, it takes them only if
-        the cluster needs it to commit. To decide that, count the voters that have more space than this node and still
-        accept entries. If they form a majority, this node is not needed.
+        The answer is yes if the follower's space for new tasks stays at or above ``_floor``. Otherwise the follower
+        refuses, provided that the cluster can commit without it. The cluster can do so if a majority of the voters have
+        more space than this follower and still accept entries.
 
-        If all voters refuse, the log stops growing, and they all come to see the same reports. The voters with the most
-        space then find that they are needed, and take entries again.
+        If all voters refuse at once, they do not stay stuck. The log stops growing, so they soon all see the same disk
+        space reports. The voters with the most space then find that they are needed, and accept entries again.
         """
         room_bytes = self._room_of(self._measured)
         if room_bytes - self._growth * size_bytes >= self._floor:

@@ -85,8 +85,8 @@ LAGGING_S: Final = 60.0
 # The timeout of a readiness probe is extended by this much while the node still hears from its leader. Such a node is
 # probably only busy.
 BUSY_ALLOWANCE_S: Final = 0.5
-# A node shuts down if it has committed entries that the leader lacks. It first sends this many status reports to tell
-# its peers, because a peer that is reconnecting could miss a single report.
+# A node shuts down if the leader lacks some of the node's committed entries. Before that, the node tells its peers by
+# sending this many status reports. A peer that is reconnecting could miss a single report.
 LAST_REPORTS: Final = 3
 
 
@@ -96,12 +96,11 @@ class RaftNode:
     You can still read ``applier`` and ``engine`` after ``close``; they no longer change.
     """
 
-    # The node's components, grouped by the method that creates them. ``_set_up_values`` creates these, which move task
-    # values to disk and read them back.
+    # Components that move task values to disk and read them back. Created by ``_set_up_values``.
     value_reader: ValueReader
     values: ValueLoader
     _spiller: Spiller
-    # ``_set_up_checks`` creates these, which monitor this node and its peers.
+    # Components that monitor this node and its peers. Created by ``_set_up_checks``.
     statuses: MemberStatuses
     hash_check: HashCheck
     digests: DigestCheck
@@ -110,11 +109,11 @@ class RaftNode:
     _disk_space: DiskSpace
     _status_log: StatusLog
     _readiness: Readiness
-    # ``_set_up_membership`` creates these, which add, remove and discover members.
+    # Components that add, remove and discover members. Created by ``_set_up_membership``.
     membership: MembershipChanges
     _join_handler: JoinHandler
     _discovery: PeerDiscovery
-    # ``_set_up_snapshots`` creates these, which take and receive snapshots.
+    # Components that take and receive snapshots. Created by ``_set_up_snapshots``.
     _compactor: Compactor
     _receiver: SnapshotReceiver
     purger: Purger
@@ -498,7 +497,7 @@ class RaftNode:
         return ""
 
     def _is_eligible(self, voter: str) -> bool:
-        """Return whether a voter is eligible for leadership: its clock is not off and its disk is not full."""
+        """Return whether a voter is fit to lead. A voter with a skewed clock or a full disk is not."""
         return self._clocks.is_eligible(voter) and self.statuses.has_disk_space(voter)
 
     def _may_append(self, size_bytes: int) -> bool:

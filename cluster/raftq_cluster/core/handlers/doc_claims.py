@@ -28,7 +28,7 @@ _TOO_LARGE: Final = Refused(
 
 
 def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
-    """Claim all of the sets, or none."""
+    """Lock the requested doc sets for the claimant. Either all of them are locked, or none."""
     _, _, claimant, sets, lease_ms, lease_task = operation
     task_id, task_version, queue = lease_task
     header = op.header_of(operation)
@@ -107,7 +107,7 @@ def _clamp_lease_ms(state: State, names: Sequence[tuple[str, str]], lease_ms: in
 def _hold(
     state: State, namespace: str, key: str, claimant: str, until_ms: int, token: str
 ) -> DocSet:
-    """Lock a set at its next version, creating the set if needed, and charge it to the access token's quota."""
+    """Lock a doc set and increment the lock's version. Create the set if needed, and charge it to the token's quota."""
     store = state.docs
     existing = store.set_of(namespace, key)
     version = 1 + (store.first_version if existing is None else existing.lock.version)

@@ -7,7 +7,8 @@ it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
 renumbered to the next free number, say 9. Now the numbers of its own dependents are too low, so they are renumbered
-too, and so are theirs. Dependents are also renumbered when a replaced task passes them on (``task_keys``).
+too, and so are theirs. The same happens when a task is replaced and its dependents start to wait for the replacement
+(``task_keys``).
 
 One log entry must not take long. So a transaction is refused if the cost of renumbering is above ``MAX_COST``. A task
 costs 1, plus 1 for each of its links.
@@ -38,14 +39,14 @@ def renumber(state: State, task: Task) -> None:
 
 
 def with_dependents(state: State, tasks: Sequence[Task]) -> list[Task]:
-    """Return some tasks and their direct and indirect dependents, in the order in which to renumber them.
+    """Return ``tasks`` plus their direct and indirect dependents, in the order in which to renumber them.
 
     If the number of tasks and links found exceeds ``MAX_COST``, the search stops early, and the result is incomplete.
     That cannot happen in a transaction that has passed ``is_too_costly``.
     """
     by_id = {task.id: task for task in tasks}
     to_visit = list(tasks)
-    # This estimate only bounds the search. Unlike ``cost_of``, it omits the links of ``tasks`` themselves.
+    # A rough cost is enough to limit the search, so count each starting task as 1 and ignore its dependencies.
     cost = len(tasks)
     while to_visit:
         awaited = to_visit.pop()
@@ -67,19 +68,19 @@ def is_too_costly(
     changes: Sequence[op.Change],
     links: Sequence[tuple[int, tuple[str, ...]]],
 ) -> bool:
-    """Return whether a transaction's new dependencies would require new insertion numbers for too many tasks.
+    """Return whether a transaction adds dependencies that would require renumbering too many tasks.
 
-    Each item of ``links`` is a pair: a task's position, and the ids that the task waits for. Positions count the
-    transaction's inserts first, and then its changes.
+    ``links`` lists the new dependencies as pairs: a task's position in the transaction, and the ids that the task will
+    wait for. Positions count the transaction's inserts first, and then its changes.
 
-    The estimated cost covers each changed task and its current
-    dependents. But the transaction itself can add dependents. Suppose that one item makes B wait for C, and a later
-    item makes C wait for D. Then B is renumbered with C. A simple, safe rule covers this: if an earlier item waits for
-    a renumbered task, add the cost of all earlier items.
+    The cost is estimated from two parts:
 
-    The real work can exceed the estimate: in the example, B's dependents are renumbered twice but counted once. But
-    such a chain stays short, because each item adds the cost of all earlier items. So n items cost about n * n, and
-    ``MAX_COST`` allows about 30 items.
+    - Each changed task is renumbered, together with its existing dependents.
+    - The transaction itself can add dependents. If one pair makes B wait for C, and a later pair makes C wait for D,
+      then B is renumbered with C. In such a case, the cost of all earlier pairs is added too.
+
+    The estimate can be too low: in the example, B's dependents are renumbered twice but counted once. The error is
+    bounded, because a chain of n such pairs costs about n * n, so ``MAX_COST`` allows only about 30 pairs in a chain.
     """
     cost = 0
     cost_of_earlier_items = 0

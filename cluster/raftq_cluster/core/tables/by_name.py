@@ -36,7 +36,7 @@ class ByName(dict[str, T]):
         return self._names.since(name)
 
     def beginning_with(self, prefix: str, since: str = "") -> Iterator[str]:
-        """Iterate in order over the names with a prefix, from ``since`` on."""
+        """Iterate in order over the names that start with ``prefix``, skipping those that sort before ``since``."""
         return takewhile(lambda name: name.startswith(prefix), self.since(max(prefix, since)))
 
     def matching(self, prefixes: Sequence[str], names: Sequence[str]) -> Iterator[str]:

@@ -43,7 +43,7 @@ MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-# The length of a header's ``fingerprint``, the hash of a request and its token.
+# The length of ``RequestHeader.fingerprint``, which is a hash of the request and the caller's access token.
 FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)
@@ -63,7 +63,7 @@ def record_key(key: str, token: str) -> str:
 
 
 def record_key_of(operation: Any) -> str:
-    """Return the ``record_key`` of an operation with a header; "" if it has no idempotency key."""
+    """Return the storage key for the idempotency key in an operation's header, or "" if the header has no key."""
     header = header_of(operation)
     return record_key(header.key, header.token) if header.key else ""
 
@@ -90,8 +90,8 @@ class Block:
     __slots__ = ("epoch", "records")
 
     def __init__(self, epoch: int) -> None:
-        # A snapshot has yet to save this block if the snapshot's number is above ``epoch``. Such a snapshot needs a
-        # copy of the block before the block changes; see ``copy_on_write``.
+        # Snapshots are numbered. Those with a number above ``epoch`` have not saved this block yet, so the block must
+        # be copied for them before it changes. See ``copy_on_write``.
         self.epoch = epoch
         self.records: dict[str, IdempotencyRecord] = {}
 
@@ -117,11 +117,10 @@ class IdempotencyTable:
         # Saves the old versions of changed blocks for the newest snapshot in progress. None if there is no snapshot.
         self.copies = copies
         self._block_of: dict[str, Block] = {}
-        # Not a plain dict, because getting a dict's first item is slow after many deletions from its front.
+        # The blocks, oldest first. A plain dict would be slow to find its first item after many deletions at the front.
         self._blocks: OrderedDict[Block, None] = OrderedDict()
         self._last = self._add_block()
-        # Many SQS deduplication records are equal. This dict interns those of the last block, so that they share one
-        # object.
+        # Lets equal records in the newest block share one object. Many SQS deduplication records are equal.
         self._shared: dict[IdempotencyRecord, IdempotencyRecord] = {}
         self.size_bytes = 0
         # The memory that each access token's records use. Tokens without a quota are not listed.
@@ -207,8 +206,8 @@ class IdempotencyTable:
     def mark_replayed(self, key: str) -> None:
         """Record that a client has retried a claim, and so has received its tasks.
 
-        This keeps ``leases.withdraw`` from releasing those tasks. That function normally releases a claim's tasks when
-        the client has disconnected.
+        When a client disconnects during a claim, ``leases.withdraw`` releases the claimed tasks. After a retry the
+        client holds those tasks, so this mark tells ``leases.withdraw`` to leave them alone.
         """
         block = self._block_of[key]
         save_before_change(self.copies, block)
@@ -233,9 +232,10 @@ class IdempotencyTable:
             del self._blocks[block]
 
     def forget_refusals(self) -> None:
-        """Delete the records of refused requests, because ``raftq import`` begins only in a store without keys.
+        """Delete the records of refused requests, so that they do not prevent a ``raftq import``.
 
-        To limit the work of one log entry, only the oldest records are searched. If keys remain, the import is refused.
+        An import requires an empty store, but even a refused request leaves its idempotency key behind. To limit the
+        work of one log entry, only the oldest records are searched. If any keys remain, the import is refused.
         """
         records = chain.from_iterable([block.records.items() for block in self._blocks])
         for key, record in list(islice(records, MAX_EXPIRED)):
@@ -262,10 +262,10 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return dicts with all records, so that an import which discards this table can free them in small steps.
+        """Return the table's contents as a list of dicts, so that the memory can be freed in small steps.
 
-        ``discarded.free_in_steps`` empties the dicts. Each block gets a dict of its own, so that one step frees one
-        block.
+        When an import discards this table, ``discarded.free_in_steps`` empties the dicts. Each block gets a dict of its
+        own, so that one step frees one block.
         """
         return [self._block_of, *[{block: None} for block in self._blocks]]
 

@@ -80,7 +80,7 @@ def _file(body: bytes, extension: str) -> Asset:
 
 
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
-    """Return the dashboard's routes. A browser that requests ``/`` is redirected to it."""
+    """Return the dashboard's routes, including a redirect from ``/`` to the dashboard."""
     responses = context.responses
     by_path = assets()
 

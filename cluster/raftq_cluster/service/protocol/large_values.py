@@ -32,22 +32,25 @@ _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
-# ``max_envelope_bytes`` limits the size of a request without its values. Values are subtracted only for this many items
-# of each list. Any further items count against the limit with their full size.
+# The size limit ``max_envelope_bytes`` exempts a request's values, but only in the first ``_COUNTED_PARTS`` items of
+# each list. Later items count against the limit with their full size.
 _COUNTED_PARTS: Final = 1_000
 
 NO_ROOM: Final = NotDone(
     UNKNOWN,
     "too many responses have not been read yet (max_sending_bytes): retry the claim with its idempotency key",
 )
-"""The error that a client gets instead of large claimed tasks, if its token has too many unread responses.
+"""The error that replaces a large response to a claim, if the client's token has too many unread responses.
 
 The response is dropped rather than delayed, because a delayed response would keep its values in memory.
 """
 
 
 class _Builder(NamedTuple):
-    """A ``requests.Builder`` with its own id generator, because the service's generator is not thread-safe."""
+    """Stands in for the service when operations are built in a thread. Implements ``requests.Builder``.
+
+    It has its own id generator, because the service's generator is not thread-safe.
+    """
 
     limits: Limits
     new_id: Callable[[], str]
@@ -139,7 +142,7 @@ async def render(service: ServiceApi, outcomes: Sequence[Outcome], function: Cal
     count against the tenant's quota for unread responses.
 
     Raises:
-        Refusal: as the function; ``outcome_unknown``, see ``NO_ROOM``.
+        Refusal: ``outcome_unknown`` if that quota is used up (``NO_ROOM``), or any refusal that ``function`` raises.
     """
     if (size_bytes := claimed_bytes(outcomes)) <= LARGE_BYTES:
         return function()
