@@ -14,8 +14,9 @@ import msgspec
 from raftq.wire.journal import entries as wire
 from raftq.wire.workflows import ANY_SIGNAL, MAX_NAME_CHARS
 
-# The limit on the total size of unread, dropped and duplicate signals in a journal. Dropped and duplicate signals count
-# because they fill the journal unnoticed: the workflow function never sees them, and so cannot react with a restart.
+# The limit on the total size of unread, dropped and duplicate signals in a journal. Dropped and duplicate signals are
+# included because they fill the journal unnoticed. The workflow function never sees them, so it cannot know that it
+# should call ``restart`` to get an empty journal.
 MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # The next two limits are for unread signals. A restart copies all unread signals to the new journal in one request, so
 # both limits must stay well below the maximum request size.

@@ -20,7 +20,7 @@ from raftq_cluster.core.field_types import (
 )
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError, Value
 
-# The values of ``FailedPart.part`` and ``FailedDoc.part``. A doc set is the docs of a namespace with the same key.
+# The values of ``FailedPart.part`` and ``FailedDoc.part``. Docs with the same namespace and key form a doc set.
 INSERT: Final = "insert"
 CHANGE: Final = "change"
 DELETE: Final = "delete"
@@ -104,7 +104,7 @@ class TaskRow(NamedTuple):
         return len(self.value) + side_bytes(self.optional)
 
     def without_large_values(self, max_bytes: int) -> "TaskRow":
-        """Return the row with its value, job header and result each emptied if it exceeds ``max_bytes``."""
+        """Return a copy of the row in which any value, job header or result larger than ``max_bytes`` is emptied."""
         value = self.value if len(self.value) <= max_bytes else b""
         large = {name: b"" for name, data in side_values_of(self.optional) if len(data) > max_bytes}
         optional = with_fields(self.optional, **large) if large else self.optional
@@ -139,7 +139,7 @@ class DocRow(NamedTuple):
 
 
 class SetRow(NamedTuple):
-    """The lock of a doc set (the docs of a namespace with the same key), and the number of docs in the set."""
+    """The lock of a doc set (all docs with the same namespace and key), and the number of docs in the set."""
 
     namespace: str
     key: str
@@ -209,7 +209,7 @@ class Claimed(NamedTuple):
 
 
 class ClaimReplayed(Claimed):
-    """The response to a retried claim: those of its tasks that have not changed since.
+    """The response to a retried claim. It has the originally claimed tasks, except those that have changed since.
 
     A retry never claims new tasks while its idempotency key is stored.
     """
@@ -270,7 +270,10 @@ class Renewed(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """The outcome of TaskQ's ``Settle``, which completes, renews or releases a task. ``row`` is its last state."""
+    """The outcome of ``Settle``, with which the TaskQ protocol completes, renews or releases a task.
+
+    ``row`` is the last state of that task.
+    """
 
     row: TaskRow
 
@@ -400,7 +403,7 @@ class QueueStats(NamedTuple):
     rate_per_group: str | None = None
     blocked: int = 0  # ``blocked`` and ``retrying`` are included in ``delayed``
     retrying: int = 0
-    kind: int = PLAIN_TASK  # the kind of the queue's function: job or workflow
+    kind: int = PLAIN_TASK  # whether the queue is for plain tasks, jobs or workflows
     # The count that ``max_running`` limits: claimed tasks or batches, plus started workflows. None means that it equals
     # ``claimed``.
     running: int | None = None
@@ -430,9 +433,9 @@ class QueueStats(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """A stop of all claims from a queue or group. An operator's stop is a pause, and a worker's is a snooze.
+    """A pause, during which no task can be claimed from a queue or group.
 
-    See ``tables/pauses``.
+    A pause is called a snooze if a worker has requested it, rather than an operator. See ``tables/pauses``.
     """
 
     queue: str
@@ -460,8 +463,8 @@ class GroupStats(NamedTuple):
 
     name: str
     ready: int = 0
-    running: int = 0  # the held tasks and the started workflows
-    # The tasks that were claimed before and are now delayed. In strict order, they block their group.
+    running: int = 0  # the number of claimed tasks and started workflows
+    # The tasks that were claimed before and are now delayed. If the queue is strictly ordered, they block their group.
     retrying: int = 0
     oldest_ready_at: int | None = None
     next_claim_at: int = 0  # when the group's rate allows the next claim; can be in the past

@@ -18,14 +18,15 @@ class StoreLimit(NamedTuple):
     alike from the stored data.
 
     Attributes:
-        name: the setting that a refusal names.
-        value: its value.
-        node: the member whose limit this is, if a refusal should name it.
+        name: the name of the setting that defines this limit, for error messages.
+        value: the value of that setting.
+        node: the node that has this limit, if error messages should name it.
         full_at: the logical size from which new work is refused.
         headroom: the bytes beyond ``full_at`` that work in progress may use.
         limits_errors: whether this limit also applies to error texts, once the headroom is used up.
-        reserve: the space below ``full_at`` that only operators may use. None if prefixes have no shares.
-        elsewhere: the part of the logical size that does not use this resource.
+        reserve: the space below ``full_at`` that only operators may use. Each queue name prefix is limited to a share
+            of the remaining space. None turns off both the reserve and these shares.
+        elsewhere: the part of the logical size that this limit ignores, such as values on disk for a memory limit.
     """
 
     name: str
@@ -47,7 +48,9 @@ class PrefixCap(NamedTuple):
 
 
 class Ceilings(NamedTuple):
-    """The storage limits to check for one operation. The submitting node omits limits that are out of reach.
+    """The storage limits to check for one operation.
+
+    The node that submits the operation omits a store limit if the usage is still far below it.
 
     Attributes:
         max_key_bytes: the memory limit for idempotency keys; None if the access token has no quota for keys.
@@ -71,12 +74,12 @@ class RequestHeader(NamedTuple):
         fingerprint: a hash of the request. A key that is reused with another fingerprint is refused.
         token: the name of the caller's access token, or "". If the token has all permissions, the name is prefixed with
             ``UNLIMITED``, which exempts it from quotas.
-        grants: the token's permissions, as pairs of a pattern and a bit mask (``permissions``), which the state machine
-            checks against the queues of existing tasks. None if the token may do this in every queue.
+        grants: the token's permissions, as pairs of a queue pattern and a bit mask (see ``permissions``). The state
+            machine checks them against the queues of existing tasks. None if the operation is allowed in every queue.
         by: in a modification, the client that acts on behalf of the claimant, for example to cancel the claimant's
             task. Events show this name, and the task does not count as done by its holder.
-        is_scheduler: whether the scheduler or a verb for schedules sends it; see ``handlers/schedules``. No client can
-            set this.
+        is_scheduler: whether the operation comes from the scheduler, or from an API verb that manages schedules; see
+            ``handlers/schedules``. No client can set this.
         ceilings: the storage limits within which the operation must stay.
     """
 

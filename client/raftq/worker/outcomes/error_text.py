@@ -6,7 +6,8 @@ from typing import Final
 
 from raftq.worker.exceptions import Reject, RetryError
 
-# The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
+# Longer error texts are shortened by cutting out the middle. A node would accept 64 KiB, but the beginning and the end
+# of a traceback are enough for debugging.
 MAX_ERR_BYTES: Final = 16 * 1024
 
 

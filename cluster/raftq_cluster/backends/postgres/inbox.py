@@ -28,11 +28,12 @@ from raftq_cluster.core import operations as op
 
 # The most tasks in one batch. The node needs about 30 ms to process that many.
 MAX_TASKS: Final = 1_000
-MAX_BYTES: Final = 4 * 2**20  # a batch takes no more tasks once its total size reaches this
+MAX_BYTES: Final = 4 * 2**20  # a batch is full once its tasks reach this total size
 # The database stops scanning for a batch after this time, even if it has found no task.
 MAX_SCAN_MS: Final = 100
-# How often the node reads the inbox even if nothing is inserted. Between two reads, each check for new tasks scans the
-# rows of all transactions that began since the last read, even uncommitted ones. Frequent reads keep that scan short.
+# How often the node reads the inbox even if nothing is inserted. These reads keep the node's log queries fast. Log
+# queries also check the inbox for new tasks, by scanning the rows of all transactions (even uncommitted ones) that
+# began since the inbox was last read.
 PASS_S: Final = 1.0
 # The interval between sweeps, which are scans of the whole inbox table.
 SWEEP_S: Final = 5.0
@@ -53,10 +54,11 @@ class Cursor(NamedTuple):
     # table, or has already read its first batch.
     seen: str | None = None
     after_key: bytes = b""
-    # The key at which this pass ends. To keep the order, rows inserted after the pass began wait for the next pass. An
-    # earlier row may be committed after the cursor has passed its key, and the new rows must not overtake it.
+    # The key at which this pass ends. Rows inserted after the pass began are left for the next pass, to keep the order.
+    # For example, row A is committed after the cursor has passed its key, and then row B is inserted. Without an end
+    # key, this pass would read B, and only the next pass would read A.
     last_key: bytes = _HIGHEST_KEY
-    # The ``pg_snapshot`` in which this pass read its first batch. It becomes ``seen`` of the next pass.
+    # The ``pg_snapshot`` in which this pass read its first batch. The next pass gets it in the field ``seen``.
     began: str | None = None
 
 
@@ -125,7 +127,8 @@ class Inbox:
         following = Cursor(None, after_key, last_key, began) if last_key else Cursor(began)
         tasks = [row[3:] for row in rows if row[3] is not None]
         batch = prepare(self._validator, tasks, following, self.held_prefixes, load.log_format)
-        # After a pass of several batches, start another pass for the rows that were committed meanwhile.
+        # Read again at once if this read found tasks, or if the pass is unfinished (``last_key``). Also do so if the
+        # pass took several reads (``cursor.began``), because more rows may have been committed meanwhile.
         self.may_have_tasks = bool(tasks or last_key or cursor.began)
         ended_s = time.monotonic()
         self._next_pass_s = ended_s + PASS_S

@@ -80,9 +80,9 @@ class LogClock:
     def advance_to(self, log_ms: int) -> int:
         """Move the log time forward to at least ``log_ms``, and return it in milliseconds.
 
-        A new leader needs this, because the last entry of its log may be ahead of its own clock. The elapsed time is
-        added before the comparison with ``log_ms``. Adding it afterwards would count that time twice.
+        A new leader needs this, because the last entry of its log may be ahead of its own clock.
         """
+        # Update the clock first. Otherwise the time since its last update would later be added on top of ``log_ms``.
         self._advance_and_slew()
         self._log_ns = max(self._log_ns, log_ms * _NS_PER_MS)
         return self._log_ns // _NS_PER_MS

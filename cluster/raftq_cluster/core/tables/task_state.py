@@ -15,8 +15,9 @@ def is_worker_queue(queue: str) -> bool:
     """Return whether a queue is a job function's done queue, which keeps the function's finished jobs.
 
     Workers trust the results in such a queue, so adding a task needs the permission ``change`` as well as ``insert``.
-    EntroQ's clients also use queues with the role "done", for ordinary expiring tasks. Those queues belong to no
-    function, and the second test excludes them.
+
+    Checking the role is not enough, because EntroQ's clients keep ordinary expiring tasks in queues that also have the
+    role "done". Those queues are excluded because they have no corresponding work queue.
     """
     return role_of(queue) == "done" and role_of(work_queue_of(queue)) != "done"
 

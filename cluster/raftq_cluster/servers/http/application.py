@@ -46,8 +46,8 @@ from raftq_cluster.service.protocol.large_values import build, decode_large, ren
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
-# How often a waiting response checks its token's quota again. A response waits while the clients with that token have
-# too many unread responses.
+# The node delays responses while the clients of an access token exceed their quota of unread responses. This is the
+# interval at which it checks the quota again.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 _CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line feeds
@@ -90,7 +90,7 @@ class Application:
         self._router.freeze()
 
     def _bind_own_routes(self) -> None:
-        """Register a handler for each route in ``ROUTES``, and for each path one that handles unsupported methods."""
+        """Register a handler for each route in ``ROUTES``. Each path also gets a handler for unsupported methods."""
         context = self._context
         # The allowed methods of each path, for the header ``Allow``.
         methods: dict[str, list[str]] = {}
@@ -236,7 +236,7 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
     verb = VERBS[route.name]
     quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
-    # Submit each claim alone, because it then needs no log entry if it finds no task.
+    # Do not batch claims. A claim that finds no task needs no log entry, provided that it is submitted alone.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
 
     async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
@@ -285,8 +285,8 @@ async def _run_together(
 ) -> tuple[int, Sequence[Outcome]]:
     """Run a request that consists of several operations. Return the log index and the outcomes.
 
-    A large request waits for its client's turn. A small request is batched with other requests. A request of medium
-    size calls the service directly.
+    Large requests are queued, and served round-robin by tenant. Small requests are batched with other requests.
+    Requests of medium size call the service directly.
     """
     if size_bytes > LARGE_BODY_BYTES:
         async with context.service.quotas.write_scheduler.hold_slot(service.tenant):
@@ -303,7 +303,8 @@ async def _run_together(
 async def _wait_for_capacity(context: Context, tenant: str) -> None:
     """Wait until the tenant's unread responses take less memory than its quota allows.
 
-    Responses to writes wait here. A listing over the quota is refused instead, but a write has already taken effect.
+    This delays the response to a write. Unlike a listing, a write cannot be refused for exceeding this quota, because
+    the write has already taken effect.
     """
     while not context.service.quotas.unread.has_capacity(tenant):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)

@@ -167,8 +167,8 @@ class RequestParser:
     def _take_buffered(self, requests: list[Request]) -> bytes:
         """Return the buffered bytes that remain to be parsed.
 
-        A shortcut ensures that a long body is copied only once. It applies if the buffer begins with a long request
-        that is complete and ends with LF. That request is appended to ``requests`` and left out of the returned bytes.
+        If the buffer begins with a complete long request that ends with LF, this method parses that request itself, so
+        that the body is copied only once. It appends the request to ``requests``, and returns only the bytes after it.
         """
         chunks = self._buffered
         head = self._parse_head(chunks[0]) if self._wanted_bytes > MAX_LINE_BYTES else None
@@ -185,8 +185,8 @@ class RequestParser:
     def _parse(self, data: bytes, requests: list[Request]) -> None:
         """Parse all complete requests in ``data``, and buffer the rest.
 
-        This is the fast path, which recognises the common forms with two splits (``scripts/bench text-1024``). All
-        other lines go to :meth:`_parse_slowly`.
+        For speed, common requests are parsed inline, by splitting the data into lines and each line into words. All
+        other lines go to :meth:`_parse_slowly`. The benchmark is ``scripts/bench text-1024``.
         """
         self._clear_buffer()
         lines = data.split(b"\n")
@@ -310,7 +310,7 @@ class RequestParser:
         return _Head(match)
 
     def _parse_line_request(self, line: bytes) -> Request:
-        """Read a request that ends with its line."""
+        """Parse a single-line request that declares no body length, or the length 0."""
         if len(line) > self._max_line_bytes:
             raise self._too_long(line)
         counted = _COUNTED_HEAD.match(line)

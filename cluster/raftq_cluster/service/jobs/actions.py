@@ -9,10 +9,11 @@ task with the same key. This is prevented as follows:
 
 - A request with a filter has a cutoff time, ``before``, and skips tasks that are newer. It uses no idempotency keys,
   because keys for a million jobs would not fit into memory.
-- A request without a cutoff time derives an idempotency key for each attempt on each task. The key's fingerprint is
-  computed from the request, so a retry gets the stored outcome even if it plans a different modification.
-- If such a request has nothing to change in a task, it sends a *probe*: a modification that always fails. The probe
-  returns the outcome that is stored under the key, or else stores that nothing was changed.
+- A request with an idempotency key but no cutoff time derives a separate key for each attempt on each task. The
+  fingerprint of each key is a hash of the request, not of the modification. So a retry gets the stored outcome even if
+  it plans a different modification.
+- If a task needs no change, its idempotency key is still sent, with a *probe*: a modification that always fails. The
+  probe returns the outcome that is already stored under that key. If there is none, it stores that nothing was changed.
 """
 
 from abc import ABC, abstractmethod
@@ -170,10 +171,10 @@ class _Action(ABC):
         return reply
 
     async def _find(self, names: Sequence[str]) -> dict[str, wire.Task | None]:
-        """Read the selected tasks without their values, and return them by name.
+        """Read the selected tasks without their values. Return a dict from each item of ``names`` to its task.
 
-        ``names`` holds task ids, or only "" if the request selects by key. A name maps to its task if that task exists
-        and belongs to the requested queue, and otherwise to None.
+        ``names`` holds task ids. If the request selects a task by key, ``names`` is ``[""]`` instead. The dict has None
+        for a task that does not exist or does not belong to the requested queue.
         """
         request = self._request
         found = dict[str, wire.Task | None].fromkeys(names)
@@ -265,7 +266,8 @@ class _Action(ABC):
         )
         sent = [step for step in steps if has_keys or step.plan.modification]
         if self._request.dry_run and self._is_filter:
-            # A dry run only has to check the permissions, so one task of each queue is enough.
+            # A dry run submits modifications only to check the client's permissions. Permissions apply to whole queues,
+            # so one task per queue is enough.
             sent = list({step.task and step.task.queue: step for step in sent}.values())
         self._results |= {step.name: step.plan.result for step in steps}
         for step in sent:
@@ -287,9 +289,8 @@ class _Action(ABC):
             elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
                 conflicts.append(step.name)
             elif reply.code == "dependency":
-                # The failed modification was a probe (``rules.probe``), which is built to fail and records that there
-                # was nothing to change. Either it was sent just now, or this is a retried request that has received the
-                # stored outcome of its earlier probe.
+                # This is the expected failure of ``rules.probe``, which is sent for a task that needs no change. If the
+                # client has retried its request, the failure may be the stored outcome of the original request.
                 nothing = rules.unchanged(id_, "has changed since this request was first sent")
                 self._results[step.name] = (nothing if step.plan.modification else step.plan).result
             elif reply.code in _TASK_ERRORS:
@@ -312,8 +313,8 @@ class _Action(ABC):
         for task in tasks:
             if not self._is_later(task, before):
                 alike[rules.likeness(task)].append(task)
-        # ``alike[None]`` has the tasks that cannot be batched. Handle them first, because they may be waiting for a
-        # batched task, and changing that task could unblock them.
+        # Start with the tasks that cannot be batched, ``alike[None]``. Such a task may depend on a task in one of the
+        # batches, and could start to run if its dependency were changed first.
         await self._apply({task.id: task for task in alike.pop(None, ())})
         size = min(BATCH_TASKS, self._client.limits.max_operations)
         for batch in [
@@ -436,8 +437,10 @@ def _permission_for(modification: wire.ModifyRequest, task: wire.Task) -> int:
 def _rank(task: wire.Task | None) -> tuple[int, int]:
     """Return a sort key for the order in which tasks are modified.
 
-    Tasks that wait for dependencies come first, the newest first, because cancelling a dependency could start them.
-    Children come last, so that a workflow is cancelled before it can react to the cancellation of its children.
+    1. Tasks that wait for dependencies, from newest to oldest. Such a task could start to run if its dependency were
+       cancelled first.
+    2. Other tasks without a parent workflow.
+    3. Children of workflows. They come last, so that a workflow is cancelled before it can react to their cancellation.
     """
     if task is None or task.after:
         return 0, 0 if task is None else -task.created
@@ -447,8 +450,8 @@ def _rank(task: wire.Task | None) -> tuple[int, int]:
 class _Cancel(_Action):
     """Executes a ``cancel`` request.
 
-    A request with a filter cancels matching children itself, instead of leaving that to their parent workflow. The
-    children may occupy all worker slots, so that the parent could not run to cancel them.
+    If a filter matches the children of a workflow, the request cancels them directly. It cannot rely on the workflow to
+    cancel them: the workflow needs a worker slot for that, and its children may occupy all slots.
 
     A workflow must be cancelled before its children. Otherwise it could catch their cancellations as errors and
     continue.
@@ -467,9 +470,9 @@ class _Cancel(_Action):
             raise Refusal("invalid", f"a job that is {state} cannot be cancelled", field="state")
         if state:
             return [(state,)]
-        # Cancel blocked jobs in a first pass, and jobs in any active state in a second pass. The second pass includes
-        # "blocked" again, to catch jobs that became blocked meanwhile. A dry run does not repeat "blocked", because it
-        # would count these jobs twice.
+        # Cancel blocked jobs in a first pass, so that they cannot start when their dependencies are cancelled. The
+        # second pass covers all active states, even "blocked", because more jobs may have become blocked meanwhile. A
+        # dry run omits "blocked" from the second pass, to avoid counting the same jobs twice.
         return [
             ("blocked",),
             [active for active in ACTIVE if active != "blocked" or not self._request.dry_run],
@@ -491,7 +494,8 @@ class _Cancel(_Action):
         ancestry = self._ancestry
         listed = {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
-        # ``first`` also includes the blocked tasks, because cancelling their dependencies before them could start them.
+        # Collect the tasks to cancel first: blocked tasks and ancestors. A blocked task could start to run if its
+        # dependency were cancelled earlier.
         first = {task.id: task for task in tasks if task.after and not task.parent}
         first |= {ancestor.id: ancestor for task in tasks for ancestor in ancestry.ancestors(task)}
         levels = defaultdict[int, list[wire.Task]](list)
@@ -515,14 +519,14 @@ class _Cancel(_Action):
         is_shielded = len(ancestors) == MAX_DEPTH or any(
             member.id in self._ancestry.shielded for member in [task, *ancestors][:-1]
         )
-        # A workflow can shield a child from cancellation. Ignore the shield if the child is dead-lettered, because the
-        # workflow is then waiting for an operator to requeue or cancel that child.
+        # A workflow can protect (shield) a child from cancellation. A dead-lettered child loses that protection,
+        # because its workflow keeps waiting until an operator requeues or cancels the child.
         is_shielded &= task.state != "failed"
         for ancestor in ancestors:
             if ancestor.id in cancelling or await self._is_selected(ancestor):
                 return is_shielded or task.parent not in cancelling
-        # No ancestor is being cancelled. But a filter by group, key prefix or time can match a child by accident. So
-        # with such a filter, skip the child if its workflow has shielded it from cancellation.
+        # No ancestor is being cancelled. Skip a shielded child only if the request filters by group, key prefix or
+        # time, because those filters can match a child by accident.
         request = self._request
         return is_shielded and bool(request.group or request.key_prefix or request.since)
 
@@ -537,7 +541,8 @@ class _Cancel(_Action):
             queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
             task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
         plan = rules.cancellation(task, self._request)
-        # Cancel the later tasks with the same key in the same modification, so that none of them starts.
+        # Newer tasks with the same key may be waiting to replace this task. Cancel them in the same modification, so
+        # that none of them starts.
         for replacement in self._replacements:
             more = rules.cancellation(replacement, self._request).modification
             if (
@@ -546,8 +551,8 @@ class _Cancel(_Action):
                 and not (self._before and self._is_later(replacement, self._before))
             ):
                 plan.modification.changes += more.changes
-        # A started workflow is only asked to cancel, so its result differs. A real run sees that in the modification's
-        # outcome. A dry run has no such outcome, so it checks whether the workflow has a journal.
+        # A workflow that has started does not end at once, so its result is "cancel_requested". A dry run must predict
+        # that result. It checks for a journal, which shows that the workflow has started.
         if (
             self._request.dry_run
             and plan.modification
@@ -570,8 +575,8 @@ class _Cancel(_Action):
             return api.ActionResult(id=step.plan.result.id, outcome="deleted")
         if after.cancelled:
             return api.ActionResult(id=after.id, outcome="cancelled")
-        # Use ``step.task`` only if it is the task that was changed. A retried request gets the outcome of its first
-        # attempt, but its key may meanwhile select a newer task.
+        # ``step.task`` and ``after`` can be different tasks if the client has retried a request that selects by key.
+        # Then ``after`` is the task that the original request changed, and ``step.task`` is a newer task with that key.
         return rules.cancel_requested(
             step.task if step.task and step.task.id == after.id else after
         )

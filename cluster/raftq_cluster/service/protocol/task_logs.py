@@ -166,8 +166,8 @@ def _object_of(value: Raw, field: str, max_bytes: int) -> bytes:
 def result_of(result: Raw | UnsetType, limits: Limits) -> bytes:
     """Return the result of a change or delete as JSON, or b"" if it has none.
 
-    An invalid or oversized result becomes ``{"omitted": WHY}``. The request is not refused, because the job has already
-    done its work, and this result is not kept in a done queue.
+    An invalid or oversized result is replaced by ``{"omitted": WHY}``. The request is not refused, because the job has
+    already done its work. For a result that will be kept in a done queue, use :func:`kept_result_of` instead.
     """
     if isinstance(result, UnsetType):
         return b""

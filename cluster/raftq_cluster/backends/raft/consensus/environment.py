@@ -37,7 +37,7 @@ class Environment:
     monotonic: Callable[[], float] = time.monotonic  # seconds
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)
-    # Whether this node may campaign. It may not if its clock is off.
+    # Whether this node may start an election. False if its clock is wrong.
     may_lead: Callable[[], bool] = _always_may_lead
     # Whether this node, as a follower, accepts entries of this size. It refuses them when it is low on disk space.
     may_append: Callable[[int], bool] = _always_may_append

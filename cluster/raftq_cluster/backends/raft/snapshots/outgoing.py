@@ -142,7 +142,7 @@ class OutgoingSnapshot:
         return True
 
     def _next_references(self) -> list[Reference]:
-        """Return the next references of the current section, up to about ``MARGIN_BYTES // 2`` bytes of values."""
+        """Return references to the next values to load from disk, up to about ``MARGIN_BYTES // 2`` bytes in total."""
         wanted: list[Reference] = []
         size_bytes = 0
         for piece in self._pieces:
@@ -162,7 +162,10 @@ class OutgoingSnapshot:
 
 
 def _read_sections(file: SnapshotReader, formats: Formats) -> Iterator[list[bytes | Reference]]:
-    """Yield each section of the snapshot file: its raw bytes, followed by its value references. Blocks."""
+    """Yield one list for each section of the snapshot file. This does blocking I/O.
+
+    The list has the section's raw bytes, followed by the section's references to values in separate files.
+    """
     _, log_format = decode_snapshot_meta(file.config)
     decode = formats[log_format].decode_local_chunk
     for raw, chunk in file.sections():
