@@ -122,8 +122,8 @@ class BatchRun:
     def _fits(self, task: Task) -> bool:
         """Return whether the decorator's ``size`` and ``per_group`` allow adding this task to the function call.
 
-        The node has formed the batch by the queue's settings. Another release of the app may have stored different
-        settings, so the worker checks the batch against its own code.
+        The node has already applied the batch limits in the queue's settings. But another release of the app may have
+        stored those settings, so they can differ from this worker's decorator.
         """
         if self.runs and self._config.batch_per_group:
             is_same_tenant = task.group == self._group and (task.group or self._is_strict)
@@ -218,8 +218,8 @@ class BatchRun:
 def _as_list(returned: Any) -> list[object]:
     """Return a sequence or an array as a list.
 
-    A DataFrame, or a tuple such as ``labels, scores``, raises TypeError. Otherwise its columns would be mistaken for
-    results whenever a batch has as many items as it has columns.
+    Raise TypeError for a DataFrame, or for a tuple of columns such as ``labels, scores``. Otherwise, in a batch of two
+    jobs, two columns would be mistaken for the two jobs' results.
     """
     items = returned.tolist() if is_array(returned) else returned
     # The check for ``tolist`` accepts array-like objects, such as a pandas Series.

@@ -80,8 +80,8 @@ WAIT_S: Final = 20  # how long one request waits for a job to change
 # ``Job.result`` allows at least this long for its first read of the job, so that ``timeout=0`` can return a result.
 FIRST_READ_S: Final = 1.0
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
-# Matches a key that looks like a job id. The caller has then probably written job(ID) instead of job(id=ID), so the
-# "not found" error suggests that.
+# Matches a key that looks like a job id. If no job has such a key, the error suggests writing ``job(id=ID)`` instead of
+# ``job(ID)``.
 _KEY_LIKE_AN_ID: Final = re.compile(r"[0-9a-f]{20}")
 
 
@@ -179,10 +179,10 @@ async def job_not_found(
 
 
 class JobRef:
-    """The task that a :class:`Job` refers to. It can change, because the cluster decides which job holds a key.
+    """A :class:`Job` handle's reference to its task. For a job with a key, the cluster decides which task that is.
 
-    A handle by key refers to the job that currently holds the key, and ``id`` comes from its latest lookup. Before the
-    first lookup, ``id`` is a placeholder that no task has.
+    A handle from ``function.job(key)`` refers to whichever job currently holds the key, so each lookup can change
+    ``id``. Before the first lookup, ``id`` is a placeholder that no task has.
     """
 
     def __init__(self, function: JobDefinition, id_: str, key: str, *, is_by_key: bool) -> None:
@@ -191,7 +191,7 @@ class JobRef:
         self.key = key
         self.is_by_key = is_by_key
         self.has_id = not is_by_key
-        # The jobs that this job waits for. Each is keyed by the id that it had when this job's insert was built.
+        # The jobs that this job waits for, by id. These are the ids as of the time when this job's insert was built.
         self.dependencies: dict[str, JobRef] = {}
         # If several jobs in one batch have the same key, only one job is sent. This lists the references of the later
         # jobs, which must get the same id as this reference.
@@ -286,7 +286,7 @@ class Job(MigrationHints, Generic[R_co]):
         Always True with ``connection=``, because a duplicate is then detected only after the transaction commits.
         """
         self.is_replacement = is_replacement
-        """Whether the job was enqueued with ``replace=True``: it replaces the job with its key, or runs after it."""
+        """Whether ``replace=True`` was used: this job replaces, or runs after, any earlier job with the same key."""
 
     def __repr__(self) -> str:
         name = f"key={self.key!r}" if self._ref.is_by_key else repr(self._ref.id)
@@ -296,7 +296,8 @@ class Job(MigrationHints, Generic[R_co]):
     def id(self) -> str:
         """The id of the job. Jobs that reuse a key have different ids.
 
-        A handle from ``function.job(key)`` has the id that its last call, such as ``status()``, has found.
+        A handle from ``function.job(key)`` looks the job up when you call a method such as ``status()``. The id comes
+        from the latest lookup.
 
         Raises:
             MisuseError: no call of this handle has found a job yet.
@@ -396,8 +397,8 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobNotFound: the job was deleted after it had finished.
-            InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, it was
-                cancelled and its function is still running, or it is the failed child of a workflow.
+            InvalidRequest: the job has lost its key to a later job, was cancelled while it waited for other jobs, was
+                cancelled but is still running, or is the failed child of a workflow.
         """
         if await self._ref.act(client, RequeueRequest()) is None:
             raise self._missing_error()
@@ -408,8 +409,9 @@ class Job(MigrationHints, Generic[R_co]):
         The iterator waits without a time limit, and continues through outages without gaps or duplicates. The output
         stays readable for at least five minutes after the job ends.
 
-        A handle from ``function.job(key)`` streams the job that it finds first, even if a later job reuses the key. It
-        accepts only cursors that came from such a handle, because only these cursors identify their job.
+        A handle from ``function.job(key)`` streams the job that it finds first, even if a later job reuses the key. For
+        such a handle, the cursor ``after`` must also come from a ``function.job(key)`` handle. Other cursors do not
+        identify their job.
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
@@ -631,9 +633,8 @@ def _cancelled_text(task: Task) -> str:
 def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A running job may read the result of ``job`` only on two conditions: ``job`` has ended (``is_decided``), and someone
-    else has enqueued it. If the caller has enqueued it, the read is refused even after the end. That way, the error
-    does not depend on timing.
+    A running job may still read the result of ``job`` if ``job`` has already ended (``is_decided``). But it may never
+    read the result of a job that it has enqueued itself. Otherwise timing would decide whether that read succeeds.
 
     Raises:
         Reject: the caller is a job that may not wait for ``job``.
@@ -642,7 +643,7 @@ def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     if run is None:
         return
     current = run.state()
-    # A job is not the caller's own if ``is_new`` is false: the enqueue then found an existing job with the same key.
+    # Check ``is_new`` too, because the caller's enqueue may only have found an existing job with the same key.
     is_own_job = job.is_new and ref_of(job).id in current.enqueued
     if is_own_job or not is_decided:
         raise Reject(

@@ -42,8 +42,8 @@ def encode_chunk(chunk: object) -> Raw:
 def first_cursor_of(id_: str) -> int:
     """Return the cursor offset for a job that was looked up by key. A cursor is this offset plus a stream position.
 
-    The offset lets a reader recognize and refuse a cursor from another job, because several jobs can use one key over
-    time. The offset is a hash of the job's id.
+    Several jobs can use the same key over time. The offset is a hash of the job's id, so a reader can recognize and
+    refuse a cursor that belongs to another of these jobs.
     """
     return (1 + int.from_bytes(blake2b(id_.encode(), digest_size=2).digest())) * _POSITIONS
 
@@ -54,7 +54,7 @@ class StreamReader:
     ``in_memory`` is set in tests. It limits how long a read waits, so that a test without a worker fails fast.
 
     Raises:
-        InvalidRequest: the cursor comes from another job's stream, or may do so.
+        InvalidRequest: the cursor belongs to another job, or ``is_by_key`` is set and the cursor identifies no job.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class StreamReader:
             )
 
     async def read(self, client: AsyncClient) -> list[StreamEvent]:
-        """Wait for the next events, also through an outage.
+        """Wait for the next events. Keep retrying during an outage.
 
         Raises:
             JobNotFound: the task is gone.

@@ -1,7 +1,8 @@
 """Call a handler once for a batch of tasks. After a failure, split the batch to find the task that causes it.
 
 Each task keeps its own :class:`~raftq.worker.execution.TaskRun`, with its lease, timeout and commit. Only the call is
-shared. The call is interrupted only when all its runs are, so a cancelled or lost task waits for the others.
+shared. The call is interrupted only after every task's run has been interrupted. So a task that is cancelled or loses
+its lease waits for the other tasks.
 
 A failed call does not show which task is at fault. So it counts as an attempt of each task, but dead-letters a task
 only if that task was alone in the call. The tasks store only the error's class, because the error message may quote any
@@ -16,8 +17,8 @@ rule that applies sets it:
 3. Otherwise the limit is half the size of the failed call.
 
 Retries have no random jitter, which would scatter a batch. Instead, tasks that fail at about the same time become ready
-together. Halved batches and probes become ready a little earlier. Otherwise they would be claimed together with the
-other tasks, and their ``max_batch`` would keep those batches small too.
+together. Halved batches and probes become ready a little earlier. Otherwise they would be claimed in one batch with the
+other tasks, and their small ``max_batch`` would limit that whole batch.
 """
 
 import asyncio
@@ -41,8 +42,9 @@ from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.shared_state import Limit
 
-# The claim count that the supervisor is shown for a call with several tasks. It matches no task's ``claims``. So if the
-# supervisor kills the worker for that call's timeout, no single task is blamed: each task counts a crash.
+# When the supervisor kills a worker for a timeout, it blames the task that matches the id and claim count in the call's
+# ``Limit``. A call with several tasks uses this impossible claim count, so that no single task is blamed. Each of its
+# tasks counts a crash instead.
 _NO_CLAIM: Final = -1
 _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_job_id``
 
@@ -50,8 +52,8 @@ _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_j
 class BatchCall:
     """One call of a handler for a whole batch of tasks. The handler's arguments are the first task and this object.
 
-    The handler returns one outcome for each task in :attr:`contexts`. Tasks that were passed to :meth:`leave` are left
-    out. An outcome is what the handler of a single task would return, or the exception that it would raise.
+    The handler returns one outcome for each task in :attr:`contexts`, except the tasks that it has passed to
+    :meth:`leave`. An outcome is what the handler of a single task would return, or the exception that it would raise.
     """
 
     def __init__(self, services: WorkerServices, config: QueueConfig) -> None:
@@ -134,7 +136,7 @@ class BatchCall:
         return log
 
     def interrupt(self, run: TaskRun, reason: BaseException) -> None:
-        """Note that one task's run was interrupted. The batch call is interrupted only once all its runs are."""
+        """Mark one task's run as interrupted. Once all runs are marked, interrupt the batch call."""
         if run.lease.context in self._waiting:
             self._interrupted[run.lease.context] = reason
             self._interrupt_if_unwanted()
@@ -171,7 +173,7 @@ class BatchCall:
         for context, outcome in zip(self._called, outcomes, strict=True):
             channel_of(context).was_stop_seen |= self._interruptible.was_caught
             self._end(context, outcome)
-        # Break the reference cycle that keeps an exception, and so the handler's variables, alive.
+        # Break a reference cycle. It would keep the handler's exception and local variables in memory.
         self._work = None
 
     def _end(self, context: Context, outcome: object) -> None:
@@ -248,8 +250,8 @@ class BatchCall:
 def _for_several_groups(error: BaseException) -> BaseException:
     """Return the outcome for the tasks of a call that spans several groups and has raised ``error``.
 
-    A snooze of a job or a group becomes a MisuseError, because it does not say which of the groups should wait. All
-    other errors are returned unchanged.
+    A ``Snooze`` is allowed only with ``scope="queue"``. With any other scope it becomes a MisuseError, because it does
+    not say which of the groups should wait. All other errors are returned unchanged.
     """
     snooze = only_error(error)
     if not isinstance(snooze, Snooze) or snooze.scope == "queue":

@@ -5,7 +5,7 @@ Giving up would discard finished work, which would then have to be repeated. If 
 renewal fails, and the worker cancels the code that is retrying.
 
 The modules ``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and
-handle a full store. ``claims`` applies it to the request that gets the lease.
+handle a full store. The module ``claims`` retries claim requests in the same way.
 """
 
 import logging
@@ -31,9 +31,9 @@ async def retry_until_resolved(
 ) -> R:
     """Retry ``call`` until a node responds, and return its result.
 
-    ``call`` takes an idempotency key. It gets "" at first, so the client generates a key. After an unknown outcome it
-    gets that key. Nodes forget a key after five minutes, so use this only for idempotent calls. ``description`` names
-    the call in log messages.
+    ``call`` takes an idempotency key. The first attempt passes "", which makes the client generate a key. If an
+    attempt's outcome is unknown, the retries reuse that attempt's key. Nodes forget a key after five minutes, so use
+    this only for idempotent calls. ``description`` names the call in log messages.
 
     Raises:
         OutcomeUnknown: an attempt may have been applied, and no retry can find out, e.g. because the token was revoked.

@@ -1,13 +1,13 @@
-"""Track the signals that this worker's code cannot decode, and that wait for another release. Does no I/O.
+"""Track the signals that this worker cannot decode, so that another release of the app can read them. Does no I/O.
 
-A value that matched its sender's type, but does not match the receiver's, probably comes from another release. So the
-``receive`` *postpones* it: the signal stays unread, and the ``receive`` waits as if none had arrived. A postponed
-signal must not block the workflow, so it is dropped when the ``receive`` times out, is cancelled or gets another
-signal.
+If a signal's value matched the type in the sender's code, but does not match the type in this worker's code, the sender
+probably runs another release. So the ``receive`` call *postpones* the signal: the signal stays unread, and the call
+waits as if no signal had arrived. A postponed signal must not block the workflow, so the signal is dropped when the
+call times out, is cancelled or gets another signal.
 
-The workflow can reach a worker with other code only by being claimed again. So it is suspended only until
-:meth:`PostponedSignals.reread_at`, and each claim begins with a ``Reread`` event, which retries the decoding. No timer
-is recorded for this wait, so the numbering of the workflow's steps is not affected.
+To reach a worker that runs another release, the workflow must be claimed again. So the workflow wakes up at the times
+that :meth:`PostponedSignals.reread_at` returns. Each claim begins with a ``Reread`` event, which retries the decoding.
+No timer is recorded for this wait, so the numbering of the workflow's steps is not affected.
 
 In a replay, newer code could decode the signal earlier than the original run did, and then take another path. To
 prevent that, each journal entry lists the signals that its worker could not decode. A replay keeps a signal postponed
@@ -34,7 +34,7 @@ class PostponedSignals:
         self.since_ms: dict[str, int] = {}
         """When each signal was first postponed, by its name. At most one signal per name is postponed."""
         self.unstored: dict[str, str] = {}
-        """The unreadable signals that the next journal entry will list: the reason for each, by its number."""
+        """The unreadable signals that the next journal entry will list, as {signal number: decoding error}."""
         self._reasons: dict[str, str] = {}  # why each signal could not be read, by its number
         # By signal number: the index of the last journal entry that lists the signal as unreadable.
         self._last_entries: dict[str, int] = {}

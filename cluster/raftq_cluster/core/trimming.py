@@ -36,9 +36,9 @@ def is_default(value: Any, default: Any) -> bool:
 def trimmed(fields: Any, defaults: tuple[Any, ...]) -> Any:
     """Return a plain tuple without the trailing fields that have their defaults.
 
-    The first field is always kept, because the state machine treats some empty tuples specially. The proposing node
-    applies an operation untrimmed, while the other nodes apply the trimmed copy. If trimming made a tuple empty, the
-    nodes could therefore get different results.
+    The first field is always kept, because the state machine may treat an empty tuple differently from a tuple of
+    defaults. Trimming a tuple to nothing could make the nodes diverge: the node that proposes an operation applies it
+    untrimmed, while the other nodes apply the trimmed copy.
     """
     last = len(fields) - 1
     while last > 0 and is_default(fields[last], defaults[last]):

@@ -1,12 +1,13 @@
 """Notice when other nodes or applications write to the database, and announce this node to the other nodes.
 
-One connection uses LISTEN. Notifications can be lost, so the node also polls the log once a second. Behind PgBouncer
-there are no notifications, and the node polls every 50 ms. Once a second the node also updates its row in the table
-``member``, reads the rows of the other nodes, and publishes its limits for the SQL function ``insert``.
+The node receives notifications on one connection, with LISTEN. Notifications can be lost, so the node also polls the
+log once a second. Behind PgBouncer there are no notifications, and the node polls every 50 ms. Once a second the node
+also updates its row in the table ``member``, reads the rows of the other nodes, and publishes its limits for the SQL
+function ``insert``.
 
-The node sends its own notifications over the LISTEN connection. A notification inside an append would slow down the
-appends, because PostgreSQL commits transactions with a notification one at a time. So the node notifies in a separate
-transaction, after the append has committed.
+After the node has committed an append to the log, it notifies the other nodes in a separate transaction, over the
+LISTEN connection. A NOTIFY inside the append's transaction would slow down appends, because PostgreSQL commits only one
+notifying transaction at a time.
 """
 
 import asyncio
@@ -42,7 +43,8 @@ MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this lo
 # heartbeats, because losing one is harmless.
 _NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
 _NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
-# Longer payloads are not parsed: any database role can send a notification, and ``int`` raises on a very long string.
+# The longest notification payload that is parsed as a log index. Any database role can send a notification, and a very
+# long payload would make ``int`` raise.
 _MAX_INDEX_DIGITS: Final = 19
 # The heartbeat statement. It deletes the rows of expired nodes, and writes this node's row. It returns the rows of the
 # other nodes, with columns that match the fields of ``Peer``.
@@ -115,7 +117,8 @@ class InsertLimits(NamedTuple):
 
     max_value_bytes: int
     is_full: bool
-    # The queue name prefixes that are over their storage quota. Their tasks stay in the inbox until there is room.
+    # The queue name prefixes that are over their storage quota. Tasks that are inserted by SQL into these queues stay
+    # in the table ``inbox`` until there is room.
     full_prefixes: list[str]
 
 
@@ -127,7 +130,7 @@ class Reader(Protocol):
         ...
 
     def oldest_needed_index(self) -> int:
-        """Return the log index of the oldest state whose values the node may still read."""
+        """Return the oldest log index for which the node may still read task values from the database."""
         ...
 
     def insert_limits(self) -> InsertLimits:
@@ -205,8 +208,8 @@ class Peers:
     def inbox_warnings(self) -> Iterator[str]:
         """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows.
 
-        Clients can read warnings whatever their permissions. So these contain no prefix, and no rejection reason, which
-        could name a queue.
+        The warnings must not reveal queue names, because clients can read warnings regardless of their permissions. So
+        the text includes neither the queue prefixes nor the reasons for the rejections.
         """
         schema = self._database.schema
         if self._reader.insert_limits().full_prefixes:
@@ -241,8 +244,8 @@ class Peers:
     async def raise_format(self, number: int) -> bool:
         """Switch the log to format ``number``, over this connection. Return whether the statement has succeeded."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
-        # Keep this object out of ``self.failures``, which become node warnings. The caller already learns of a failure
-        # from the result.
+        # The return value already reports a failure. So do not add ``failure`` to ``self.failures``, where it would
+        # also become a node warning.
         failure = LastingFailure("the log format cannot be raised")
         return await self._try_fetch(failure, sql, number) is not None
 

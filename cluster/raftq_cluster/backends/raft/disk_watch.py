@@ -26,8 +26,9 @@ SYNC_STALL_S: Final = 0.5
 # A disk is an outlier if its sync takes this many times as long as the syncs of a majority of the voters. The factor
 # must exceed three: a sync covers one to three files, so even equally fast disks can differ that much.
 OUTLIER_FACTOR: Final = 4
-# On slow disks, timeouts are extended by this multiple of the majority's sync time. A write can take four syncs: two
-# for the previous entry and two for its own, because each entry may first have to wait for a running sync.
+# On slow disks, timeouts are extended by this multiple of the majority's sync time. A write may have to wait for two
+# log entries: the previous entry and its own. Each entry can take two syncs: one that is already running, and one that
+# saves the entry.
 ALLOWANCE_SYNCS: Final = 4
 # The most by which timeouts are extended, so that a node still responds within the client's default timeout of 30 s.
 MAX_ALLOWANCE_S: Final = 20
@@ -52,7 +53,7 @@ class DiskWatch:
         self._statuses = statuses
         self._is_eligible = is_eligible
         self.is_stuck = False  # True while this node applies no entries because its disk is full
-        # While most voters have slow disks, this is how long a majority of them needs for a sync. Otherwise it is 0.
+        # How long a majority of the voters needs for a sync, if that counts as slow; otherwise 0.
         self.slow_sync_ms = 0
         disk.on_synced = self._on_synced
 
@@ -84,7 +85,7 @@ class DiskWatch:
         """
         self._record_sync_times()
         # Extend the request timeouts according to how long completed syncs took. Ignore syncs that are still running:
-        # if all disks hang, they would keep extending the timeouts.
+        # otherwise the timeouts would keep growing while all disks hang.
         majority_s = self._statuses.majority_sync_s(with_running=False)
         self._engine.disk_allowance_s = min(int(ALLOWANCE_SYNCS * majority_s), MAX_ALLOWANCE_S)
         sync_s = self._disk.sync_s()

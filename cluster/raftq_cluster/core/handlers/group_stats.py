@@ -16,7 +16,8 @@ MAX_SCANNED: Final = 2_000
 def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
     """Return the statistics of the groups that have the most ready or retrying tasks.
 
-    The groups are ranked in batches first, so the statistics can be newer than the ranking.
+    Other work runs while the groups are being ranked, and the statistics are read only at the end. So the order may not
+    match the returned counts exactly.
     """
     if query.group is not None:
         return [_stats(state, query.queue, query.group)]

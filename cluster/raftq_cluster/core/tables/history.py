@@ -1,8 +1,8 @@
 """Collect a *history event* whenever a log entry ends an attempt or a task.
 
-Events are collected only for queues that keep a history. The queue's setting ``history_ms`` says for how long. If that
-is not set, the value comes from the declaration of the queue's function (see ``functions``). Unlike a setting, a
-declaration needs no ``admin`` permission.
+Events are collected only for queues that keep a history. The retention period is the queue's setting ``history_ms``. If
+that is not set, the declaration of the queue's job function provides the period (see ``functions``). An app can thus
+turn on the history without the ``admin`` permission that settings require.
 
 History events are output of the state machine, not part of its state. So no operation reads them, and snapshots and the
 applied hash do not include them. ``raftq_cluster.history`` stores them.
@@ -59,13 +59,14 @@ class HistoryEvents:
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
         """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
-        Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Both conditions are
-        needed: if the history was turned off while the task ran, the task must still be removed from ``claimed_at``.
+        Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Checking only the queue
+        is not enough: if its history was turned off while the task ran, this call must still remove the task from
+        ``claimed_at``.
         """
         if kind == CHANGED:
             return
         queue = task.queue
-        # After an expired lease, keep the time of the claim, because a late holder can still finish the task.
+        # Keep the claim time when a lease expires, because the worker may still finish the task afterwards.
         started = self.claimed_at.get(task.id, 0)
         if started and kind != EXPIRED:
             del self.claimed_at[task.id]

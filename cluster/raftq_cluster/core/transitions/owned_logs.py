@@ -97,7 +97,7 @@ def set_status(state: State, task: Task, status: bytes) -> None:
 
 
 def write_status(state: State, task: Task, logs: TaskLogs, status: bytes) -> None:
-    """Set the status in the logs that ``open_logs`` has returned, and keep the index of workflows up to date."""
+    """Set a task's status, and update the index of workflows. ``logs`` must come from ``open_logs``."""
     if task.shared.kind == WORKFLOW:
         state.workflows.change_status(task, logs.status, status)
     logs.set_status(status)
@@ -118,7 +118,7 @@ def open_logs(state: State, task: Task) -> TaskLogs:
 
 
 def count_logs(state: State, task: Task, logs: TaskLogs, sign: int) -> None:
-    """Add a task's logs to the sizes of the store, its queue and its prefix; with a ``sign`` of -1, undo that."""
+    """Add the size of a task's logs to the store, queue and queue prefix totals. Subtract it if ``sign`` is -1."""
     state.count_bytes(task, sign * logs.size_bytes)
     state.stored_bytes += sign * logs.stored_bytes
     task.queue.stored_bytes += sign * logs.stored_bytes
@@ -134,8 +134,8 @@ def _seal(state: State, logs: TaskLogs, log: Log) -> None:
 def move_logs(state: State, task: Task, queue: Queue) -> None:
     """Charge a task's logs to the queue that it moves to.
 
-    If that is a done queue, drop the task's status, and turn each log's newest records into a chunk that can move to
-    disk.
+    If that is a done queue, the task has ended, so drop its status. Also pack each log's newest records into a chunk,
+    so that the backend can move them to disk.
     """
     logs = open_logs(state, task)
     task.queue = queue

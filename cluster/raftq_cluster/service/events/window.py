@@ -30,7 +30,8 @@ ENTRY_BYTES: Final = 200
 MIN_BATCH: Final = 100
 MAX_BATCH: Final = 1_000
 BATCHES: Final = 32
-# A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
+# A full window drops 1/DROPPED_PART of its bytes at once. Dropping entries one by one would be slow, because each
+# deletion from the front of a list moves all remaining entries.
 DROPPED_PART: Final = 16
 # 1/RESERVED_PART of the window is divided fairly among the queue prefixes. A prefix that stays within its share keeps
 # its events when a busier prefix fills the window.
@@ -111,14 +112,14 @@ class EventWindow:
         return max(self._entries[-1][:2], self.since) if self._entries else self.since
 
     def start_for(self, grants: Grants | None) -> tuple[Cursor, int]:
-        """Return the cursor and the log time from which the window is complete for a reader with these grants.
+        """Return how far back a reader with these grants can read, as a cursor and its log time.
 
-        After that cursor, no event that the reader may see has been dropped.
+        After that cursor, the window still has every event that the reader may see.
         """
         if grants is None or not self.has_quotas:
             return self.since, self.since_ms
-        # Use ``overlaps`` instead of an exact comparison. An event about a change of settings names a queue pattern, so
-        # a key of ``_last_dropped`` can be a pattern such as "/sh*".
+        # A key of ``_last_dropped`` can be a pattern such as "/sh*", because events about changed settings name a queue
+        # pattern. So match the keys with ``overlaps`` instead of comparing them exactly.
         readable = [(prefix_of(pattern), bits) for pattern, bits in grants]
         dropped = self._last_dropped
         starts = [dropped[prefix] for prefix in dropped if overlaps(readable, READ, prefix)]
@@ -128,8 +129,8 @@ class EventWindow:
         """Discard all events, and begin again after the log entry ``index``.
 
         A reader whose cursor points into that log entry may have missed some of the entry's events. So ``since`` is set
-        past every possible event of the entry, and ``EventView`` refuses such a cursor. The index 0 is exempt, because
-        it means an empty log.
+        past every possible event of the entry, and ``EventView`` refuses such a cursor. If ``index`` is 0, the log is
+        empty, so no events were missed.
         """
         self._entries = []
         self._bytes = 0

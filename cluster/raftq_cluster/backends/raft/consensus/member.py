@@ -48,7 +48,7 @@ class TwoLeadersError(Exception):
 
 
 class Consensus:
-    """The Raft state of member ``me``. ``send`` takes ``(peer, message)`` and returns false if it cannot be sent."""
+    """The Raft state of member ``me``. ``send(peer, message)`` returns false if the message cannot be sent."""
 
     def __init__(
         self,
@@ -87,17 +87,17 @@ class Consensus:
         self._is_heartbeat_due = False
         # Set when a received message leaves work for the engine's next round. The engine clears it.
         self.needs_round = False
-        # Follower state for the leader of ``_following_term``. An entry is first checked against the leader's log, then
-        # synced, and only then acknowledged. So ``_acked <= _verified``.
+        # Follower state, valid for the term ``_following_term``. An entry is first checked against the leader's log,
+        # then synced, and only then acknowledged. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
         self._following_term = 0
         self._verified = 0  # the log matches the leader's up to this index
         self._acked = 0  # the last match index that was sent to the leader
-        self._last_append: AppendEntries | None = None  # the last accepted message of this term
+        self._last_append: AppendEntries | None = None  # the last append accepted in this term
         # Whether to send an ack once all entries are on disk, even if the match index is unchanged.
         self._is_ack_owed = False
-        self._acked_read_round = 0  # the last read-confirming heartbeat that we acknowledged
-        # The highest committed index known to match the leader's log, even if it is not on disk here yet.
+        self._acked_read_round = 0  # the last ReadIndex round that this node has acknowledged
+        # The leader's commit index, capped at ``_verified``. The entries up to here may not be on this disk yet.
         self._verified_commit = 0
         self.handlers: Final = self._handler_table()
 
@@ -430,9 +430,9 @@ class Consensus:
     def _may_truncate(self, term: int, prev_index: int) -> bool:
         """Return whether the leader of the given term may replace this node's entries after ``prev_index``.
 
-        Truncation must wait until that term is on disk. Otherwise a power cut could leave the node in its old term, but
-        with the truncated log. The node has reported a longer log in that term, so its peers would reject it as rolled
-        back (``peer_positions``).
+        Truncation must wait until this node has saved ``term`` to disk. Otherwise, after a power cut, the node could
+        restart in its old term with a shorter log than it reported before. Its peers would conclude that its data was
+        rolled back, and reject the node (see the module ``peer_positions``).
         """
         is_truncating = prev_index < self._log.memory.last_index
         return not is_truncating or (term == self.core.term and self.is_term_durable)
@@ -457,7 +457,7 @@ class Consensus:
         awaits_disk = self._verified > self._log.durable_index or not self._log.vote_is_durable
         is_heartbeat = append.wants_ack and not append.rows
         if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):
-            # Acknowledge read rounds and heartbeats at once, without waiting for the disk.
+            # Acknowledge ReadIndex rounds and heartbeats at once, without waiting for the disk.
             self._acked_read_round = append.round
             self._send(leader, HeartbeatAck(append.term, append.round))
         if retry_from:
@@ -498,7 +498,7 @@ class Consensus:
         return is_current_term and self.replication.of(peer) is not None
 
     def _note_reply(self, peer: str, read_round: int) -> None:
-        """Record that a follower is alive, and the latest round of read-confirming heartbeats that it has seen."""
+        """Record when a follower last replied, and the latest ReadIndex round that it has acknowledged."""
         progress = self.replication.of(peer)
         assert progress is not None
         progress.heard_s = self._monotonic()

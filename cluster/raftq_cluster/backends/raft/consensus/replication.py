@@ -6,9 +6,10 @@ Each follower is in one of three states:
     REPLICATE   the leader sends entries without waiting, up to a limit on the entries and bytes in flight
     SNAPSHOT    the log no longer has entry ``next``: the leader sends a snapshot instead of entries
 
-If a follower rejects an append or reconnects, the leader returns to PROBE. Replies to earlier appends may still arrive.
-They must not change the state; otherwise the leader would rewind repeatedly. So each rewind starts a new epoch,
-which appends carry and replies echo. A reply from an earlier epoch can only raise the match index.
+If a follower rejects an append or reconnects, the leader *rewinds*: it puts the follower back into PROBE. Replies to
+earlier appends may still arrive, and must not change the follower's state or cause more rewinds. So each rewind
+increments a counter, the *epoch*. Each append carries the epoch, and the reply echoes it. A reply from an earlier epoch
+can only raise the match index.
 
 Source: Raft, 5.3, and thesis 10.2.1 (pipelining); the states are etcd's.
 """
@@ -27,8 +28,9 @@ MAX_APPEND_ENTRIES: Final = 64
 # after every ``WINDOW_BYTES``.
 WINDOW_ENTRIES: Final = 1_024
 WINDOW_BYTES: Final = 8 << 20
-# The longest delay before a follower is told of a commit. The commit index normally travels with the next entries,
-# because a separate message wakes up two nodes. A follower whose clients wait for the entry is told at once.
+# The longest delay before a follower is told of a commit. The delay lets the commit index travel with the next entries,
+# which saves both nodes the work of a separate message. There is no delay if the follower's clients are waiting for the
+# commit.
 NOTICE_S: Final = 0.005
 NEVER_S: Final = float("inf")
 
@@ -104,7 +106,8 @@ class Replication:
         self._send = send
         self._snapshots = snapshots
         self._peers: dict[str, Progress] = {}
-        # When the followers must be sent the new commit index in a separate message, unless an append carries it first.
+        # The deadline for telling the followers a new commit index. If no append has carried the index by then, it is
+        # sent in a separate message.
         self.notice_due_s = NEVER_S
 
     def begin(self, peers: Iterable[str], is_up: Callable[[str], bool], now_s: float) -> None:
@@ -181,7 +184,7 @@ class Replication:
     def on_reject(self, peer: str, epoch: int, next_index: int) -> None:
         """Go back to probing from ``next_index``, because the peer has rejected an append.
 
-        A rejection with an old ``epoch`` is ignored, because the leader has already gone back since that append.
+        A rejection with an old ``epoch`` is ignored: the rejected append was sent before the latest ``rewind``.
         """
         progress = self._peers[peer]
         if epoch == progress.epoch:
@@ -194,7 +197,7 @@ class Replication:
             progress.rewind(index + 1)
 
     def await_commit(self, peer: str, index: int) -> None:
-        """Record that the peer's clients wait for entry ``index``, so that it is told of the commit at once."""
+        """Arrange to tell the peer as soon as entry ``index`` commits, because its clients wait for that entry."""
         progress = self._peers.get(peer)
         if progress is not None:
             progress.awaited = index
@@ -202,10 +205,10 @@ class Replication:
     def push(
         self, term: int, commit: int, round_: int, now_s: float, *, is_heartbeat: bool
     ) -> None:
-        """Send each connected peer whatever is due: entries, the commit index, a read round or a heartbeat.
+        """Send each connected peer whatever is due: entries, the commit index, a ReadIndex round or a heartbeat.
 
-        Entries and heartbeats also carry the commit index and the ReadIndex round. If a peer gets no such message but
-        needs one of those two values, it gets an append without entries:
+        Entries and heartbeats also carry the commit index and the ReadIndex round. If neither entries nor a heartbeat
+        go to a peer, an empty append delivers these values when they change:
 
         - A new ReadIndex round is sent at once.
         - A new commit index is sent at once if the peer's clients are waiting for an entry.
@@ -243,7 +246,7 @@ class Replication:
     def _send_without_position(
         self, peer: str, progress: Progress, term: int, round_: int, *, wants_ack: bool
     ) -> None:
-        """Send a heartbeat or a read round, without a log position, to a follower that is receiving a snapshot."""
+        """Send a heartbeat or ReadIndex round, without a log position, to a follower that is receiving a snapshot."""
         progress.sent_round = round_
         commit = prev_index = prev_term = 0
         message = AppendEntries(
@@ -257,7 +260,7 @@ class Replication:
         """Send as many entries as the window allows. If none are sent and a heartbeat is due, send the heartbeat."""
         log = self._log
         if progress.state == SNAPSHOT:
-            # No snapshot is needed any more, because the log has entry ``next``.
+            # No snapshot is needed any more, because the follower's next entry is in the leader's log.
             progress.state = PROBE
         while progress.next <= log.memory.last_index and self._is_window_open(progress):
             rows, size = self._next_batch(progress.next)
@@ -274,8 +277,8 @@ class Replication:
     def _is_window_open(self, progress: Progress) -> bool:
         in_flight = progress.next - progress.match - 1
         if progress.state == PROBE:  # only one append with entries may be in flight
-            # The window is open until that append is sent. ``sent_bytes`` is 0 exactly until then, because
-            # ``rewind`` resets it and entries are never empty.
+            # ``sent_bytes`` shows whether that append has been sent: ``rewind`` resets the count to 0, and every entry
+            # adds at least one byte.
             return progress.sent_bytes == 0
         return in_flight < WINDOW_ENTRIES and progress.sent_bytes < WINDOW_BYTES
 

@@ -47,8 +47,7 @@ class IdentitySetup:
     async def settle(self) -> NodeIdentity:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
-        A new node must respond to other nodes while it looks for its cluster. This method sets up ``peer_handler`` to
-        send those responses.
+        For a new node, this also sets up ``peer_handler`` to answer other nodes while the node looks for its cluster.
 
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.

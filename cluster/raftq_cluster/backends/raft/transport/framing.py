@@ -35,7 +35,7 @@ class FrameReader:
         self._needed_bytes = LENGTH_BYTES
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Buffer received bytes and yield the frames that are complete. The caller must take them all.
+        """Buffer received bytes and yield the frames that are complete. The caller must exhaust the iterator.
 
         Raises:
             PeerError: a frame is too large or empty. The reader cannot be used after that.
