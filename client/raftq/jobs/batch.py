@@ -117,7 +117,7 @@ class Batch:
         current_batch.reset(self._token)
         prepared = self._open.close()
         if error is not None:
-            # Leave ``is_in_batch`` set, so that using a handle later gives an error that mentions the batch.
+            # Leave ``is_in_batch`` set, so that later use of these unsent jobs raises an error that mentions the batch.
             return []
         for job, _ in prepared:
             for ref in (ref_of(job), *ref_of(job).repeats):
@@ -126,10 +126,10 @@ class Batch:
 
 
 class PartialEnqueueError(RaftqError):
-    """A batch was only partly enqueued, or may have been. Do not repeat it: call ``enqueue_remaining``.
+    """A batch was, or may have been, only partly enqueued. Call ``enqueue_remaining``; do not repeat the batch.
 
-    ``remaining`` lists the jobs that are not enqueued. It includes those of the failed request, even if its outcome is
-    unknown.
+    ``remaining`` lists the jobs that still have to be sent. The jobs of the failed request are among them, even if that
+    request may have reached the cluster and succeeded.
     """
 
     code = "partial_enqueue"
@@ -173,7 +173,7 @@ class _Unsent:
         self.total = len(prepared)
         self._client = client
         self._requests = [prepared[at : at + MAX_JOBS] for at in range(0, len(prepared), MAX_JOBS)]
-        # If a request's outcome is unknown, its retry must reuse the idempotency key. This is that key, or else "".
+        # The idempotency key that the next retry must reuse. It is "" unless a request's outcome is unknown.
         self._idempotency_key = ""
         # Whether an earlier ``send`` has raised PartialEnqueueError.
         self._was_partly_enqueued = False
@@ -188,7 +188,8 @@ class _Unsent:
 
         Raises:
             PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
-            RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
+            OutcomeUnknown: either all jobs are enqueued or none.
+            RaftqError: any other error means that no job is enqueued.
         """
         bridge_of(self._client()).run(self._send)
 

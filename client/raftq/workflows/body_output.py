@@ -1,14 +1,14 @@
 """Buffer the chunks from ``flow.emit`` until they are stored in the workflow's stream. Pure.
 
-Chunks are stored together with the next journal entry. A replay emits them again, and normally drops these duplicates.
-But a replay can also emit chunks that the stream lacks:
+Chunks are stored together with the next journal entry. A replay of the workflow emits the same chunks again, and these
+duplicates are normally dropped. But in three cases, a replay can emit chunks that the stream lacks:
 
 - After a requeue or a fork, the workflow may take a different path through its code.
 - The journal may have been copied to a task whose stream is empty.
-- A worker may have crashed with chunks that did not fit into its last entry.
+- Some chunks may not have fit into the last journal entry, and the worker crashed before it stored them.
 
-So each journal entry lists the digests of its stored chunks. In these three cases, the replay keeps each chunk whose
-digest is not listed.
+To tell such chunks from duplicates, each journal entry lists the digests of the chunks that were stored with it. In
+these three cases, the replay keeps each chunk whose digest is not listed.
 """
 
 from collections import Counter
@@ -32,7 +32,7 @@ class BodyOutput:
     """The chunks that a workflow's body has emitted, but that are not yet stored in its stream. Oldest first."""
 
     def __init__(self) -> None:
-        self._new: dict[int, Raw] = {}  # the chunks emitted since the last entry
+        self._new: dict[int, Raw] = {}  # the chunks emitted since the last journal entry
         self._earlier: dict[int, Raw] = {}
         self._keys = count()
         # The digests of chunks that the journal lists as stored, but that the replayed body has not emitted again yet.
@@ -51,7 +51,7 @@ class BodyOutput:
         return key
 
     def for_entry(self) -> list[Raw]:
-        """Return the oldest chunks, as many as one entry can store."""
+        """Return the oldest buffered chunks, as many as can be stored along with one journal entry."""
         chunks = list[Raw]()
         size_bytes = 0
         for chunk in (*self._earlier.values(), *self._new.values()):
@@ -74,7 +74,10 @@ class BodyOutput:
             self._new = {}
 
     def note_replayed(self, entry: JournalEntry, *, is_superseded: bool) -> None:
-        """After replaying an entry, drop the re-emitted chunks that the stream already has."""
+        """Drop the buffered chunks that the stream already has. Call this after replaying a journal entry.
+
+        A replay runs the workflow's code again, so it emits chunks that an earlier run has stored.
+        """
         new, self._new = self._new, {}
         if is_superseded or entry.has_more_output:
             self._earlier |= new
@@ -90,9 +93,9 @@ class BodyOutput:
 
 
 class MapProgress:
-    """Emits the progress of a ``flow.map`` as chunks to ``output``, unless ``output`` is None.
+    """Reports the progress of a ``flow.map`` in the workflow's output stream. Does nothing if ``output`` is None.
 
-    Each chunk replaces the previous one if that is not stored yet.
+    If the previous report is still buffered, the new report replaces it.
     """
 
     def __init__(self, output: BodyOutput | None, name: str, total: int) -> None:

@@ -18,7 +18,9 @@ Call = Callable[[ServiceApi, str, Document], Awaitable[tuple[int, Any]]]
 
 
 async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tuple[int, StreamReply]:
-    """Return the log index of the read, and the events of a task's output stream after the request's cursor.
+    """Read a task's output stream, starting after the request's cursor.
+
+    Return the log index at which the state was read, and a reply with the stream's events.
 
     Raises:
         Refusal: ``task_not_found``; ``invalid``: the cursor is beyond the end.
@@ -29,8 +31,8 @@ async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tupl
     except Refusal as refusal:
         if refusal.code != "task_not_found" or document.after:
             raise
-        # The task may be missing because it has succeeded and was deleted. If its recent events show that, report a
-        # finished stream. The stream is empty, because a job with output is kept when it ends.
+        # The task may be missing because it has succeeded and was deleted. If its recent events show that, report an
+        # empty, finished stream. A job that had written output would have been kept instead of deleted.
         index, recent = await call(service, "task_events", TaskEventsRequest(id=document.id))
         if not recent.events or recent.events[-1].kind != "done" or recent.events[-1].to:
             raise

@@ -1,15 +1,15 @@
 """Make an interrupted attempt of a job wait for its calls in other threads, so that a retry does not overlap them.
 
-A cancellation ends the ``await`` of a thread, but not the thread. Python does not record on whose behalf a thread
-works, so this module wraps the two ways in which libraries pass a call to a thread:
+If a coroutine is cancelled while it awaits a call in another thread, that call keeps running. Python does not record on
+whose behalf a thread works, so this module wraps the two ways in which libraries pass a call to a thread:
 
 - Through an executor, as ``asyncio.to_thread``, ``run_in_executor`` and asgiref do. The wrapper of ``submit`` records
   the call's future.
 - Through a queue to the library's own thread pool, as anyio does. The wrapper of ``Queue.put`` records the
   ``contextvars.Context`` in which the call will run.
 
-The attempt does not wait for threads that the function starts directly, or for calls that it abandons without being
-interrupted, because these may never end.
+The attempt does not wait for threads that the job's function starts directly. An attempt that was not interrupted does
+not wait at all. The reason is that the work that is left running may never end.
 """
 
 import asyncio
@@ -36,16 +36,18 @@ class AttemptThreads:
     __slots__ = ("contexts", "futures", "is_interrupted")
 
     def __init__(self) -> None:
-        self.is_interrupted = False  # set by the code that interrupts the function
+        self.is_interrupted = False  # set by whoever interrupts the attempt
         self.futures: set[futures.Future[Any]] = set()
-        # The contexts that the attempt has passed to thread pools, by ``id``. Created on demand.
+        # The ``Context`` of each call that the attempt has queued for a thread pool, keyed by ``id(context)``. None
+        # until the first such call.
         self.contexts: WeakValueDictionary[int, Context] | None = None
 
     def call(self, function: Callable[..., Any], /, *args: Any) -> Any:
-        """Call a ``def`` function.
+        """Call a synchronous function, and return its result.
 
-        If it is interrupted, wait for the calls that it has passed to thread pools. This method sets a context
-        variable, so run it in its own ``contextvars.Context``.
+        If the function is interrupted, first wait for any calls that it has passed to thread pools.
+
+        This method sets a context variable, so run it in a separate ``contextvars.Context``.
         """
         _current.set(self)
         try:
@@ -55,12 +57,12 @@ class AttemptThreads:
                 time.sleep(POLL_S)
 
     async def await_(self, work: Awaitable[Any]) -> Any:
-        """Await ``work``.
+        """Await ``work``, and return its result.
 
-        If it is interrupted, wait for the calls that it has passed to thread pools. This method sets a context
-        variable, so run it in its own asyncio task.
+        If ``work`` is interrupted, first wait for any calls that it has passed to thread pools. Only a second
+        cancellation cuts this wait short.
 
-        Only a second cancellation ends that wait.
+        This method sets a context variable, so run it in a separate asyncio task.
         """
         _current.set(self)
         try:

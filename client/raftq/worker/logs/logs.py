@@ -41,7 +41,8 @@ def _origin(task: Task) -> str:
 def _exc_info(error: BaseException, *, is_retried: bool) -> Any:
     """Return the ``exc_info`` for logging a failure, or None to omit the traceback.
 
-    A retry that the handler has requested with a message is routine, and needs no traceback.
+    The traceback is omitted if the handler itself asked for a retry and said why, as in ``raise RetryError("busy")``.
+    Such a retry is routine.
     """
     frames = frames_of(error)
     if not frames or (is_retried and own_message(error)):
@@ -70,9 +71,10 @@ def log_failed_step(
 
 
 class TaskLog:
-    """Logs about one task, in its handler's context, so that traces and Sentry attribute the lines to that task.
+    """Writes the log lines about one task.
 
-    Each record has the extra fields ``task`` and ``queue``, and some have ``seconds`` or ``attempt``.
+    It logs in the context of the task's handler, so that traces and Sentry attribute the lines to the task. Each record
+    has the extra fields ``task`` and ``queue``, and some have ``seconds`` or ``attempt``.
     """
 
     __slots__ = ("_context", "task")
@@ -101,7 +103,10 @@ class TaskLog:
             )
 
     def committed(self, completion: Completion, took_s: float) -> None:
-        """Log a successful commit that has retried, released or cancelled the task, or moved it after an error."""
+        """Log that the task was retried, released, restarted, cancelled or moved after an error.
+
+        Call this once that outcome has been committed.
+        """
         name = f"task {self.task.id} of {_origin(self.task)}"
         if completion.kind == "lost":
             # The kind "lost" here means that the task was cancelled; see ``release_cancelled``.
@@ -160,7 +165,7 @@ class TaskLog:
             attempt = change.attempt or self.task.attempt
             text = "%s failed permanently and was moved to %s: %s"
             where = change.queue
-            # For a workflow's child, name the parent instead of a queue, because the cluster chooses that queue.
+            # If the task is a workflow's child, the cluster decides where it goes. So name its parent, not a queue.
             if self.task.parent:
                 text = "%s, a child of %s, failed permanently: %s"
                 where = self.task.parent
@@ -177,7 +182,8 @@ class DoneLog:
         self._clock = clock
         self._since_s = -math.inf
         self._lines = 0  # lines logged since _since_s
-        # The number of finished tasks that were not logged. While it is above 0, further tasks are only counted.
+        # How many finished tasks got no log line. Once one task is omitted, all further tasks are omitted too, until
+        # ``log_omitted`` logs this count and resets it.
         self._omitted = 0
         self._summary_task: asyncio.Task[None] | None = None
 

@@ -19,10 +19,10 @@ MAX_EXTENSIONS: Final = 3
 
 
 class StallLimit:
-    """Computes how long a round trip may take before it counts as a stall.
+    """Computes the stall threshold: how long a database round trip may take before it counts as a stall.
 
-    Each stall, at any node, extends the grace period in which earlier leases do not expire. After several extensions
-    the threshold rises, so that the leases of dead workers still expire.
+    A stall at any node starts or extends a grace period, during which leases from before the stall do not expire.
+    Endless stalls would let a dead worker keep its lease forever. So the threshold rises after several extensions.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class StallLimit:
         self._extensions = 0  # how often the current grace period has been extended
 
     def note_entry(self, now_ms: int, grace_until_ms: int) -> None:
-        """Count the extensions of the leases' grace period. Call this after applying a log entry."""
+        """Count how often the grace period for leases has been extended. Call this after applying a log entry."""
         if grace_until_ms <= now_ms:
             self._extensions = 0
         elif grace_until_ms > self._until_ms:

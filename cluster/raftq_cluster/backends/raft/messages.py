@@ -58,7 +58,7 @@ class AppendEntries(NamedTuple):
     commit: int
     prev_index: int
     prev_term: int
-    wants_ack: bool  # false if the message only announces a commit index or a read round
+    wants_ack: bool  # false if the message is sent only to announce ``commit`` or ``round``
     rows: tuple[LogRow, ...]
 
 
@@ -72,7 +72,10 @@ class AppendAck(NamedTuple):
 
 
 class AppendReject(NamedTuple):
-    """The previous entry is not in the follower's log. Continue from ``next``."""
+    """Rejects an ``AppendEntries``, because the follower lacks the entry ``(prev_index, prev_term)``.
+
+    The leader should resend from log index ``next``.
+    """
 
     term: int
     epoch: int
@@ -81,7 +84,10 @@ class AppendReject(NamedTuple):
 
 
 class HeartbeatAck(NamedTuple):
-    """Confirms that the follower has received ReadIndex round ``round``. Sent without waiting for a sync."""
+    """Confirms that the follower still follows this leader. Sent without waiting for the disk.
+
+    ``round`` echoes ``AppendEntries.round``, so that the leader can confirm reads (ReadIndex). 0 confirms no reads.
+    """
 
     term: int
     round: int
@@ -110,9 +116,10 @@ class PreVoteReply(NamedTuple):
 
 
 class VoteRequest(NamedTuple):
-    """Vote for me.
+    """Asks a voter to vote for the sender in ``term``.
 
-    ``is_forced``: the current leader has asked the candidate to take over, so vote although the leader is alive.
+    ``is_forced`` means that the current leader has asked the sender to take over. The voter may then grant its vote
+    even though the leader is still alive.
     """
 
     term: int
@@ -145,7 +152,7 @@ class ForwardProposals(NamedTuple):
 
 
 class ClaimWaits(NamedTuple):
-    """Tells the leader that a client's claim has begun or stopped waiting for a task at the sender.
+    """Tells the leader that a claim on the sending node has begun or stopped waiting for a task.
 
     ``process`` and ``number`` identify the claim. See ``proposals/claim_sharing``.
     """

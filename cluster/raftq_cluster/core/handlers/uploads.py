@@ -64,7 +64,10 @@ def assemble(state: State, operation: op.Uploaded) -> Any:
 
 
 def _map_bytes(item: Any, replace: Callable[[bytes], bytes]) -> Any:
-    """Return nested sequences as plain tuples, with each byte string replaced, depth first."""
+    """Return a copy of ``item`` in which ``replace`` has been applied to each byte string.
+
+    Nested lists and tuples are visited depth first, and become plain tuples.
+    """
     if isinstance(item, bytes):
         return replace(item)
     if isinstance(item, (tuple, list)):

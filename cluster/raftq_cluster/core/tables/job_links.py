@@ -1,8 +1,10 @@
 """An index from a task's id to its dependents: the tasks that wait for it to end.
 
-Each id in the field ``after`` of a dependent is one link. The index is derived from these fields, so snapshots do not
-contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/unblocking`` has the rules: until its last
-link is removed, a dependent is blocked, which means that it has an arrival time far in the future.
+A dependent lists the ids that it waits for in its field ``after``. Each such id is one *link*. As long as a dependent
+has a link, it is blocked: its arrival time is far in the future; see ``handlers/unblocking``.
+
+The index is derived from the ``after`` fields, so snapshots do not contain it. ``State`` keeps it up to date when tasks
+come and go.
 """
 
 from bisect import bisect_left
@@ -13,7 +15,8 @@ from typing import Final, NamedTuple
 from raftq_cluster.core.field_types import needs_of
 from raftq_cluster.core.tables.queue import Task
 
-# 1 January 9900. A blocked task's arrival time is this plus the delay that applies once it is unblocked.
+# A task is blocked by giving it an arrival time far in the future: this time, which is 1 January 9900. If the task is
+# to be delayed after it is unblocked, that delay is added to the arrival time.
 BLOCKED_FROM_MS: Final = 250_246_627_200_000
 # Each dependency of one task on another (a link) counts this many bytes toward the store's size limit.
 LINK_BYTES: Final = 250
@@ -23,7 +26,10 @@ _by_last_seq = attrgetter("last_seq")
 
 
 class Failure(NamedTuple):
-    """A record of a task's unsuccessful end, for its dependents. It outlives a delete or requeue of the task."""
+    """Records that a task ended without success, so that the tasks that wait for it can find out.
+
+    The record remains even if the failed task is deleted or requeued.
+    """
 
     id: str
     seq: int  # the insertion number of the failed task
@@ -91,9 +97,10 @@ class JobLinks:
         self.failures.setdefault(failure.id, []).append(failure)
 
     def failure_for(self, id_: str, dependent: Task) -> Failure | None:
-        """Return the failure of the task ``id_`` that ``dependent`` waits for, or None.
+        """``dependent`` waits for the task ``id_``. Return that task's ``Failure``, or None if it has not failed.
 
-        Ids can be reused, so insertion numbers select the right failure.
+        Ids can be reused, so one id can have several failures. A failure applies only if ``dependent`` was inserted
+        after the failed task was inserted, and before that task failed.
         """
         failures = self.failures.get(id_, [])
         position = bisect_left(failures, dependent.seq, key=_by_last_seq)

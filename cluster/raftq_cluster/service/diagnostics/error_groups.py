@@ -1,8 +1,8 @@
-"""Group the errors that one line of code has raised, so that each bug is one problem. For ``task_problems``.
+"""Group errors by the line of code that raised them, so that ``task_problems`` reports each bug only once.
 
-The index of failures distinguishes errors by their message, with variable parts masked. If the masking misses a part,
-such as a name, one bug appears as many errors. So this module groups them by the line of code in the Python traceback
-of each error's newest task.
+The store already groups failed tasks by their error message, with variable parts masked. If the masking misses a part,
+such as a name, one bug appears as many errors. This module merges such errors. For each error, it takes the newest task
+and finds the line of code in that task's Python traceback.
 
 A workflow step that will be retried has no traceback, so its errors are grouped by step name and exception type. Any
 other error without a traceback forms its own group.
@@ -18,8 +18,8 @@ from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import tasks_by_id
 
-MAX_ERRORS: Final = 200  # the most errors that are grouped, starting with the most frequent
-MAX_LINE_CHARS: Final = 1_000  # the longest error line that a problem quotes
+MAX_ERRORS: Final = 200  # only this many of the most frequent errors are grouped
+MAX_LINE_CHARS: Final = 1_000  # the length limit for an error line in a problem report
 _frames: Final = re.compile(r'^  File "([^"\n]{1,300})(", line [0-9]{1,9},)', re.MULTILINE).findall
 _step_and_type: Final = re.compile(r"[^:\n]{1,200}: [\w.]{1,200}:").match
 

@@ -43,7 +43,7 @@ class FailureRun:
         )
 
     def add(self, at: int, done: int, retried: int, dead_lettered: int) -> None:
-        """Count the attempts that ended in the second ``at``."""
+        """Add the outcomes of the attempts that ended during one second. ``at`` is the start of that second, in ms."""
         if retried or dead_lettered:
             if self.is_over(at):
                 self.since = at

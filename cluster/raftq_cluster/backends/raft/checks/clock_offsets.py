@@ -5,8 +5,8 @@ timestamp arrived. From this, the receiver calculates the round-trip time and th
 half a round trip (Cristian 1989, NTP). A slow network makes the result less exact, but not wrong.
 
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
-``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
-always eligible for leadership.
+``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. This matters because a node whose
+clock is off should not lead: a majority of the voters always remains eligible.
 
 To find the clocks that are off, each clock gets an interval (``_Span``) around its offset. The width is chosen so that
 two clocks agree if their intervals overlap. A clock is ok if some point of its interval lies in a majority of the
@@ -26,8 +26,8 @@ MAX_ROUND_TRIP_US: Final = 10_000_000
 # How many round-trip samples are kept for each peer. Only the shortest is used, because the others may include queueing
 # delay.
 ROUND_TRIP_SAMPLES: Final = 5
-# This node echoes each peer's last timestamp, so that the peer can measure the round trip. It keeps the timestamps of
-# at most this many peers.
+# The maximum number of peers whose last timestamp this node remembers. The node sends each timestamp back to its peer,
+# so that the peer can measure the round trip.
 MAX_TIMESTAMPS: Final = 64
 _US_PER_S: Final = 1_000_000
 
@@ -56,7 +56,7 @@ class RemoteClock(NamedTuple):
     # The peer's log time minus our monotonic clock.
     log_ahead_us: int
     uncertainty_us: int
-    # Whether the peer's log time originates from a leader, so that this node may adopt it.
+    # Whether the peer got its log time from a leader, directly or through other peers. If so, we may adopt that time.
     is_established: bool
     round_trips_us: tuple[int, ...]  # the round-trip times of the last readings, newest first
 
@@ -105,7 +105,11 @@ class ClockOffsets:
         self._first_sent_us: int | None = None
 
     def status_fields(self, now: LocalClock) -> dict[str, Any]:
-        """Return this node's times and the echoes of its peers' timestamps, for a status report."""
+        """Return the clock fields for this node's status report.
+
+        They contain this node's current times. They also repeat (echo) the last timestamp received from each peer, so
+        that the peer can measure the round-trip time.
+        """
         if self._first_sent_us is None:
             self._first_sent_us = now.monotonic_us
         echoes = {
@@ -120,7 +124,9 @@ class ClockOffsets:
         }
 
     def on_status(self, peer: str, fields: object, now: LocalClock) -> bool:
-        """Record a peer's clock readings. Return True for its first report, which needs a prompt reply.
+        """Record the clock readings in a peer's status report.
+
+        Return True if this is the peer's first report. The caller should then reply at once.
 
         A report of an unknown shape is ignored, because it may come from another version of raftq.
         """
@@ -173,7 +179,7 @@ class ClockOffsets:
         self._readings.pop(peer, None)
 
     def is_established(self, peer: str) -> bool:
-        """Return whether the peer last reported that its log time originates from a leader."""
+        """Return whether the peer got its log time from a leader, directly or not, according to its last reading."""
         return peer in self._readings and self._readings[peer].is_established
 
     def log_us_of(self, peer: str, now: LocalClock) -> tuple[int, int] | None:
@@ -219,7 +225,11 @@ class ClockOffsets:
 
 
 def _state(span: _Span, voter_spans: Collection[_Span], majority: int) -> str:
-    """Classify a clock by whether a point of its offset interval, ``span``, is in a majority of ``voter_spans``."""
+    """Return a clock's state: ``OK``, ``OFF``, ``UNKNOWN`` or ``SPLIT``.
+
+    ``span`` is an interval around the clock's offset, and ``voter_spans`` are the intervals of the voters' clocks. The
+    clock is ``OK`` if some point in ``span`` also lies in at least ``majority`` of the voters' intervals.
+    """
 
     def is_agreed(point: int) -> bool:
         return sum(voter_span.has(point) for voter_span in voter_spans) >= majority

@@ -66,7 +66,7 @@ class MemoryLog:
         """Sum of the sizes of the entries' data, in memory or paged out."""
         self.on_miss: Callable[[int], None] = _ignore_miss
         """Called with the index of a paged-out entry that a reader needs."""
-        self._entries: list[tuple[int, Any]] = []  # the data is ``bytes`` or ``Paged``
+        self._entries: list[tuple[int, Any]] = []  # (term, data as ``bytes`` or ``Paged``)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -135,7 +135,7 @@ class MemoryLog:
         return self._entries[start - self.first_index : max(stop - self.first_index, 0)]
 
     def paged_run(self, start: int) -> list[Paged]:
-        """Return the paged-out entries from ``start`` on that a single disk read can load.
+        """Return as many consecutive paged-out entries as one disk read can load, beginning at index ``start``.
 
         The result is empty unless entry ``start`` is paged out.
         """

@@ -408,7 +408,9 @@ class SnapshotStore:
         files.sync_directory(directory)
 
     def begin(self, index: int, term: int, config: bytes) -> SnapshotWriter:
-        """Start the snapshot of the state as of ``index``; one at a time per index and term.
+        """Start writing a snapshot of the state as of log index ``index``.
+
+        Do not write two snapshots with the same index and term at once, because they would use the same file.
 
         Raises:
             StorageFullError: there is no space; nothing has changed.
