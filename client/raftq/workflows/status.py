@@ -1,7 +1,8 @@
 """Compute what a worker reports on a workflow's task: the status, any failing step, and the progress. No I/O.
 
 All three are derived from the replayed workflow, and never affect a replay. The node turns the status into a sentence.
-A failing step becomes the task's error, so that tools that report, count or requeue retrying jobs also cover workflows.
+A failing step's error is stored as the task's error. The workflow then looks like a job that is being retried, so the
+same tools can report, count and requeue it.
 """
 
 from collections.abc import Mapping
@@ -29,7 +30,10 @@ def failing_steps(machine: WorkflowMachine) -> list[Command]:
 
 
 def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
-    """Return the status of a workflow. ``is_held`` means that its worker still holds it, and runs the due steps."""
+    """Return the status of a workflow.
+
+    ``is_held`` is True while the worker keeps running the workflow, and False when the worker suspends it.
+    """
     commands = machine.open.values()
     counts = machine.children
     steps = [command for command in commands if command.kind == "step" and not command.failures]
@@ -77,11 +81,11 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
 def fields_of(waits: wire.Waits) -> dict[str, Any]:
     """Return the arguments of ``Task.change`` that store a workflow's status.
 
-    If a step is failing, the task's error is "step: message", the same format as for a workflow that has failed.
-    However, ``waits.problem`` normally takes precedence.
+    The task's error is normally the text of ``waits.problem``. If there is no problem but a step is failing, the error
+    is "step: message", the same format as for a failed workflow.
     """
-    # Store a problem's text as the task's error. The exception is a restart that is blocked by a failing step: then the
-    # step's error is stored (below), so that a requeue retries the step.
+    # If a step is failing while a restart is blocked, store the step's error instead of the problem. An operator can
+    # then retry the step by requeuing the task, which requires the reason code "step_failed".
     if waits.problem is not None and not (
         waits.failing and waits.problem.code == "restart_blocked"
     ):
@@ -96,8 +100,10 @@ def retry_events(machine: WorkflowMachine, task: Task, last: wire.Waits) -> list
     """Return journal events that retry the failing steps at once, if an operator has asked for that.
 
     An operator asks by rescheduling the task, which clears ``task.err``, or by requeuing it, which also resets
-    ``task.attempt``. ``last`` is the previously stored status. The request counts only if a step is still waiting for
-    the retry that ``last`` announced.
+    ``task.attempt``.
+
+    ``last`` is the previously stored status, which includes the time of a failing step's next retry. If no failing step
+    is scheduled for that time any more, return no events.
     """
     steps = failing_steps(machine)
     if last.failing is None or task.err or all(step.at != last.failing.at for step in steps):

@@ -1,4 +1,4 @@
-"""Convert the arguments and results of a workflow's calls to the forms that its journal stores. Pure."""
+"""Convert the arguments and results of a workflow's calls to the forms that its journal stores. No I/O."""
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
@@ -23,8 +23,7 @@ _OUTLINE_DEPTH: Final = 3
 _OUTLINE_KEYS: Final = 20
 _OUTLINE_ITEMS: Final = 3
 _OUTLINE_CHARS: Final = 60
-# The size limit of an outline, the shortened form of a call's arguments. The limit is low because the outlines of many
-# calls must fit into one journal entry.
+# The size limit of a whole outline. It is low because the outlines of many calls must fit into one journal entry.
 _OUTLINE_BYTES: Final = 1_000
 
 
@@ -53,8 +52,8 @@ def _outline(value: Any, depth: int) -> Any:
         return _outline_text(value)
     if isinstance(value, dict):
         if not depth or len(value) > _OUTLINE_KEYS:
-            # Omit all fields. A replay compares only the fields that both the old and the new outline have, so ``{}``
-            # matches any dict, even if new code has added a field.
+            # The dict is too deep or too large, so omit all its fields. A replay compares only the fields that both the
+            # old and the new outline have, so ``{}`` matches any dict, even if new code has added a field.
             return {}
         return {_outline(key, 0): _outline(item, depth - 1) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -88,7 +87,11 @@ def outlines_match(recorded: Any, asked: Any) -> bool:
 
 
 def digest_of(arguments: Mapping[str, Any], objects: Iterable[object] = ()) -> str:
-    """Return a digest of JSON arguments, and of the JSON fields of other objects that take part in a call."""
+    """Return a short hash of a call's inputs.
+
+    The hash covers ``arguments``, and the JSON-serializable attributes of ``objects``. Those objects are the call's
+    other inputs, such as closure variables and arguments that are not JSON.
+    """
     parts = [to_json_types(field) for each in objects for field in _fields_of(each)]
     text = ascii([arguments, [part for part in parts if part is not NOT_JSON]])
     return blake2b(text.encode(), digest_size=4).hexdigest()

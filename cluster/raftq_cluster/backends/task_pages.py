@@ -1,4 +1,4 @@
-"""List the tasks of a queue, or those that wait for a task, page by page.
+"""List the tasks of a queue, or the tasks that depend on a given task, page by page.
 
 Pages follow the order of insertion, but the state machine keeps no list in that order. So for the first page of a long
 queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later
@@ -6,11 +6,11 @@ pages use the cached list, so their cost does not depend on the queue's length.
 
 A task that stays in the queue is on exactly one page, even if it is changed meanwhile. There are two exceptions. If a
 change makes a task wait for another task, the changed task and its dependents get new insertion numbers (``Task.seq``),
-as if they were deleted and inserted again. And if a prefix moves to another shard, its tasks get new numbers there, and
-the listing starts again.
+as if they were deleted and inserted again. And if the queue moves to another shard, its tasks get new numbers there,
+and the listing starts again.
 
-A filter is applied while the list is built, so a search sorts and copies only the tasks that match. A request does a
-limited part of that work, so that it does not time out. Until the list is complete, its pages are empty.
+A filter is applied while the list is built, so a search sorts and copies only the tasks that match. To avoid a timeout,
+one search request builds only a part of the list. Such requests return empty pages until the list is complete.
 """
 
 import asyncio
@@ -214,9 +214,9 @@ def _build(machine: Machine, listing: _Listing, runs: list[_Run]) -> Iterator[No
     if queue.groups is None:
         yield from _select(chain(queue.ready.marked_view(), queue.waiting.view()), wanted, runs)
         return
-    # Read the groups one at a time, because views of all groups at once would copy most tasks. A ready task can move to
-    # ``waiting`` before its group is read. So that it is not missed, ``added`` collects all tasks that enter
-    # ``waiting`` meanwhile.
+    # Read the groups one at a time, because taking views of all groups at once would copy most tasks. This could miss a
+    # ready task that moves to ``waiting`` before its group is read. To catch such tasks, ``added`` collects every task
+    # that enters ``waiting`` during the scan.
     waiting = queue.waiting
     groups = queue.groups
     added: list[Task] = []

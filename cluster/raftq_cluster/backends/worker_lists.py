@@ -10,7 +10,8 @@ from msgspec import MsgspecError, msgpack
 
 from raftq_cluster.backends.api import WorkerStatus
 
-# The format: the distinct sets of queues, and one row per ``WorkerStatus`` that refers to its set by position.
+# The encoded form is ``(queue_sets, rows)``, with one row per worker. Instead of the worker's queue names, a row has an
+# index into ``queue_sets``.
 _decode: Final = msgpack.Decoder(
     tuple[list[tuple[str, ...]], list[tuple[str, int, int, int, int]]]
 ).decode

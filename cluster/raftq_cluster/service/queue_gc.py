@@ -25,12 +25,12 @@ from raftq_cluster.core.queries import Collectable, Collectables
 _log: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 5.0
-# The most tasks and docs that one log entry deletes. Such a batch takes about 0.3 ms on each node.
+# One log entry deletes at most this many tasks and docs. Such a batch takes about 0.3 ms on each node.
 BATCH_SIZE: Final = 200
 
 
 class Collector:
-    """Deletes expired contents for one node. Its public attributes are statistics for the metrics."""
+    """Deletes the tasks and docs of expired queues and namespaces. The public attributes feed the node's metrics."""
 
     def __init__(
         self, backend: Backend, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep

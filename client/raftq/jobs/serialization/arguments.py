@@ -30,7 +30,7 @@ from raftq.model.values import is_array
 from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMeta
 from raftq.worker.calls.signatures import annotations_of, signature_of
 
-_RESULT: Final = "result"  # the name of a result in errors
+_RESULT: Final = "result"  # how error messages refer to a return value
 # Values of these types are the same in Python and in JSON, so they need no conversion.
 _SCALARS: Final = (str, int, float, bool)
 _LISTS: Final = (list, Sequence, MutableSequence, Collection, Iterable)
@@ -94,7 +94,7 @@ class Result:
         try:
             return codec.pack_validated(result, self._result_type, _RESULT)
         except TypeError as error:
-            # If the result is not JSON-serializable at all, raise that error instead of blaming the type hint.
+            # ``encode`` raises its own error if the result is not JSON-serializable. Otherwise blame the type hint.
             encode(result, "the result")
             raise TypeError(f"the result does not match its type hint: {error}") from error
         except Exception as error:
@@ -115,10 +115,10 @@ class Result:
 class Arguments(Result):
     """Encodes and decodes the arguments of one function. The base class handles its results.
 
-    An argument can refer to another job, so the methods for arguments take hooks that convert such references.
+    An argument can be a reference to another job. ``encode`` and ``decode`` take hooks that convert such references.
 
     Raises:
-        TypeError: workers cannot read an argument by its type hint.
+        TypeError: a parameter's type hint is a type that workers cannot decode.
         ValueError: the function is a built-in one without a signature.
     """
 
@@ -131,8 +131,8 @@ class Arguments(Result):
         self._parameters = list(parameters.items())
         self._allowed_keys = set(parameters)
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
-        # The parameter names, for the fast path of ``_bind``. None disables that path if a parameter is
-        # positional-only, keyword-only, *args or **kwargs.
+        # The parameter names, for the fast path of ``_bind``. That path cannot handle positional-only parameters,
+        # keyword-only parameters, *args or **kwargs. If the function has any of those, this field is None.
         self._plain_names = set(parameters) if is_plain else None
         # For a workflow, ``function`` is a dummy without the ``flow`` parameter. ``__stands_for__`` is the real
         # function.
@@ -156,8 +156,8 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}{self._advice}") from error.__cause__
         except Exception as error:
-            # Inspecting a hint can run foreign code, such as a dependency-injection marker. Add a note that explains
-            # why that code has run.
+            # Inspecting a type hint can run third-party code, such as that of a dependency-injection library. An
+            # error from that code would puzzle the user, so add a note that raftq was reading the hints.
             error.add_note(f"raftq has read the type hints{self._advice}")
             raise
         plain = self._types.items() if self._plain_names else ()
@@ -166,7 +166,7 @@ class Arguments(Result):
 
     @property
     def types(self) -> Mapping[str, Any]:
-        """The type of each argument. That of ``*args`` is a tuple, and that of ``**kwargs`` a dict."""
+        """The type of each parameter, by name. ``*args`` has a tuple type, and ``**kwargs`` has a dict type."""
         self._resolve_late_hints()
         return self._types
 
@@ -193,7 +193,7 @@ class Arguments(Result):
     def positional_metas(self, args: tuple[Any, ...]) -> dict[str, ValueMeta]:
         """Return the metadata that records which arguments were passed by position.
 
-        Only a decorator around the function could notice the difference, so return {} if there is no such decorator.
+        Only a decorator that wraps the function can tell ``f(1)`` from ``f(x=1)``. Without one, return {}.
         """
         names = self._leading[: len(args)] if self._is_decorated else ()
         return {name: {"positional": True} for name in names} if names else {}
@@ -219,9 +219,10 @@ class Arguments(Result):
         *,
         is_replayed: bool = False,
     ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the arguments of a call by name, and the header fields that describe them, as JSON types.
+        """Encode a call as JSON types. Return the arguments by name, and the job header fields with their metadata.
 
-        Pass ``is_replayed`` if the caller is a workflow's body.
+        Pass ``is_replayed=True`` for a call from a workflow's body, which must behave the same in every replay. An
+        argument that a validator refuses is then encoded anyway.
 
         Raises:
             TypeError: the arguments do not match the signature, or one cannot be encoded and decoded without loss.
@@ -302,8 +303,8 @@ class Arguments(Result):
         values: dict[str, Any] = {}
         for name, parameter in self._parameters:
             if name in document:
-                # The flag "validated" makes decoding skip the validators. Any producer can write ``meta``, so overwrite
-                # the flag there with what ``header.validated`` says.
+                # Decoding skips the validators if ``meta["validated"]`` is true. Any producer can write
+                # ``header.meta``, so do not trust it for this flag. Take the flag from ``header.validated`` instead.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
                 values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
@@ -365,7 +366,8 @@ class Arguments(Result):
 class ItemArguments(Arguments):
     """The codec of a batch job. Each job has one argument, ``item``.
 
-    The types of the item and of the result are the element types of the function's list argument and return type.
+    The function handles a list of items. For ``def f(items: list[A]) -> list[B]``, each job's item has the type ``A``,
+    and each job's result has the type ``B``.
 
     Raises:
         TypeError: as for ``Arguments``, or the function does not take one list.

@@ -2,8 +2,8 @@
 
 The state holds only a reference to such a value. This module replaces each reference by the value's bytes.
 
-If a value is damaged beyond repair, a claim leaves its task out, so that the other tasks are still delivered.
-Everything else fails with an error that names the task.
+A task's value can be damaged beyond repair. A claim then omits that task, so that the other claimed tasks are still
+delivered. Any other request that needs the value fails with an error that names the task.
 """
 
 import asyncio
@@ -35,10 +35,10 @@ from raftq_cluster.core.tables.task_logs import describe_value
 # An export collects records, and loads their values together once it reaches this many value bytes or records.
 BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
-# If the values for one caller total at most this size, the loader first tries a synchronous read from the page cache.
+# If a caller needs at most this many bytes of values, the loader first tries a synchronous read from the page cache.
 QUICK_BYTES: Final = 256 << 10
-# How many disk reads for outcomes and queries may run at once. A read is large if it exceeds ``LARGE_BYTES``. Further
-# reads wait before they load anything, so these limits bound memory use.
+# How many large and small disk reads may run at once for operations and queries. A read is large if it exceeds
+# ``LARGE_BYTES``. Further reads wait before they load anything, so these limits bound memory use.
 MAX_LARGE_READS: Final = 2
 MAX_SMALL_READS: Final = 32
 MAX_WAIT_S: Final = 10.0  # the longest that a read waits for a free slot
@@ -117,10 +117,10 @@ class ValueLoader:
         call_sink(sink, index, references.replace_in_result(outcomes, loaded.__getitem__))
 
     def _without_unreadable(self, outcome: Outcome, loaded: Loaded) -> Outcome:
-        """Return the outcome, leaving out each claimed task whose value is damaged or no longer in use.
+        """Return the outcome to deliver when some task values could not be loaded.
 
-        If any other value was not loaded, return the error ``outcome_unknown``, because a retry may be able to read
-        that value.
+        If a claimed task's value is damaged or no longer in use, drop that task from the outcome. For any other missing
+        value, return the error ``outcome_unknown``, because a retry may succeed in reading the value.
         """
         reader = self._reader
         missing = [
@@ -148,7 +148,8 @@ class ValueLoader:
         """Await a query's result, and load its values from disk. Values above ``max_value_bytes`` are not loaded.
 
         Raises:
-            BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
+            BackendError: the values together exceed ``MAX_LISTING_BYTES`` (``too_large``), a value is damaged
+                (``value_damaged``), or a value cannot be read right now (``unavailable``).
         """
         # Keep value files from being deleted during the query. The state can change while a listing collects its rows,
         # so also protect the files that are written after the query has begun.
@@ -192,11 +193,11 @@ class ValueLoader:
 
         Empty input batches are yielded too, so that the caller can pause during a long search for the next record.
 
-        Close the generator if you stop early. Until it ends, it prevents the deletion of the value files that existed
-        at its start.
+        While the generator is open, the value files that existed at its start cannot be deleted. So close the generator
+        if you stop early.
 
-        Newer files are not protected. An export of one prefix can need such a file, because it reads the live state. If
-        the file has been deleted, the export fails with ``unavailable``.
+        Files that are written later can still be deleted. That matters when a single prefix is exported, because such
+        an export reads the live state. If the export needs a deleted file, it fails with ``unavailable``.
 
         Raises:
             BackendError: ``value_damaged``; ``unavailable``.
@@ -218,11 +219,10 @@ class ValueLoader:
                 yield [loaded]
 
     async def complete(self, digest: IncrementalDigest, is_wanted: Callable[[], bool]) -> bool:
-        """Finish computing a digest of the state, but stop early if ``is_wanted`` returns False.
+        """Finish computing a digest of the state, and return whether this node has damaged values.
 
-        A complete digest reads every value, so it also finds every damaged value.
-
-        If a value cannot be read, ``digest.result`` stays "". Return whether this node has damaged values.
+        The digest reads every value, and so finds all damage. If a value cannot be read, ``digest.result`` is left
+        empty. Stop early if ``is_wanted`` returns False.
         """
         with self._reader.held():
             is_intact = True
@@ -252,8 +252,8 @@ class ValueLoader:
                 detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
         if missing:
-            # No value is damaged, so report a temporary failure. Either the task has changed meanwhile, or the read
-            # could not get a file descriptor, a connection or its turn.
+            # No value is damaged, so report a temporary failure. The task may have changed meanwhile. Or the read got
+            # no file descriptor or connection, or timed out while waiting behind other reads.
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
 
 

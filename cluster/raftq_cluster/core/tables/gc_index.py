@@ -5,12 +5,12 @@ of about 17 minutes, so adding or removing a name takes constant time. The order
 nodes. That is safe, because only the leader reads the index, and then logs the names that it has found.
 
 One query must not block the node, so it examines only one window of ``MAX_SCANNED`` names. The next query examines
-the next window, and after the last window a new pass begins. Queries cannot always begin at the start, because a queue
-whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
+the next window, and after the last window a new pass begins. The windows must rotate, because a queue stays in the
+index while workers hold its tasks. Such queues could fill the first window, and later names would never be reached.
 
 The namespaces in one window can contain too many doc sets for one query. So ``handlers/queue_gc`` divides the doc sets
-into windows too. The first pass over the namespaces examines their first window of doc sets, the second pass their
-second window, and so on. If both kinds of window advanced with each query, some combinations would never be examined.
+into windows too. The window of doc sets advances only once per full pass over the namespaces, like the outer counter of
+a nested loop. If both windows advanced with each query, some doc sets would never be examined.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -87,11 +87,10 @@ class GcIndex:
 
 
 def rotating_slice(items: Iterable[_Item], count: int, number: int) -> Iterator[_Item]:
-    """Return one window of up to ``MAX_SCANNED`` items. ``count`` is the total number of items.
+    """Split ``items`` into windows of ``MAX_SCANNED`` items, and return the window with the index ``number``.
 
-    ``number`` selects the window, and wraps around after the last window.
-
-    The items before that window are skipped one by one, which is much faster than examining them.
+    The index wraps around after the last window. ``count`` is the total number of items. Reaching the window means
+    iterating over all earlier items, but that is cheap compared with examining them.
     """
     start = (number % _window_count(count)) * MAX_SCANNED
     return islice(items, start, start + MAX_SCANNED)

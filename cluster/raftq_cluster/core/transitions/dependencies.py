@@ -29,7 +29,8 @@ def drop_links(state: State, task: Task) -> None:
 def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
     """Make a blocked task wait for ``new_id`` instead of ``old_id``.
 
-    The caller must then give the task a higher insertion number than that of ``new_id`` (``renumbering.renumber``).
+    A task must have a higher ``seq`` (insertion number) than the tasks that it waits for. The caller must restore that
+    order afterwards, with ``renumbering.renumber``.
     """
     state.save(task)
     after = task.shared.after
@@ -43,13 +44,13 @@ def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
 
 
 def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
-    """Mark ``dependent`` as cancelled if it may run only after a success of the dependency that has just failed."""
+    """Handle a failed dependency: mark ``dependent`` as cancelled if it needed that dependency to succeed."""
     own = OptionalFields(*dependent.shared.optional)
     if not own.after_needs or own.cancelled:
         return
     if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
-        # The failed task is the dependent's predecessor with the same key. The dependent only waited for it to stop
-        # running, so the failure is no reason to cancel the dependent.
+        # The dependent has the same key as the failed task, and waited only so that the two would not run at the same
+        # time. It does not need the failed task to succeed, so do not cancel the dependent.
         return
     state.save(dependent)
     reason = f"its dependency {failure.id} {failure.how}"

@@ -93,11 +93,11 @@ class _AuthRequest(Exception):  # noqa: N818 - control flow that ends a batch, n
 
 
 class Batch:
-    """The requests of one batch, sorted by how they are executed.
+    """Requests that arrived together, divided into operations, waiting claims, queries and immediate replies.
 
     Args:
         service: the service with the client's permissions.
-        ending: the last byte of this connection's ``acked`` replies, which differs for TaskQ's Go client.
+        ending: holds the last byte of each ``acked`` reply: normally a line end, but a space for TaskQ's Go client.
     """
 
     __slots__ = (

@@ -212,8 +212,8 @@ class Session:
         Operations that were already submitted still take effect, except for large requests, which are dropped.
         """
         self._is_abandoned = self._drops_uploads = True
-        # Drop the connection's callbacks to break the reference cycle with it. Otherwise both objects would stay in
-        # memory for long, because the garbage collector seldom scans old objects.
+        # Break the reference cycle between this session and its connection. Otherwise both would stay in memory for a
+        # long time, because the garbage collector seldom scans old objects.
         self._send = _send_nothing
         self._assign_tenant = _assign_nothing
         for waiting in self._waits:

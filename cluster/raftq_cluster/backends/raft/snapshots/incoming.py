@@ -51,8 +51,9 @@ class IncomingValues:
             wanted = references.in_records(records)
         except MALFORMED:
             wanted = []  # ``check_snapshot`` below raises a precise error
-        # Validate the records now, because a malformed one could later crash this node's state machine. The check
-        # rejects every reference to a value on disk, so first remove the references from the fields that may have one.
+        # Validate the records now, because a malformed one could later crash this node's state machine.
+        # ``check_snapshot`` does not accept references to values on disk, so give it a copy of the records without
+        # them. A reference in a field where none is allowed stays in the copy, and is rejected.
         check_snapshot(
             references.replace_in_records(records, references.omit) if wanted else records
         )

@@ -65,15 +65,15 @@ class Purger:
         """Erase deleted data from the log, snapshots and value files. See ``Backend.purge``."""
         wal = self._store.wal
         inventory = self._store.inventory
-        # Wait for enough disk space before starting a new log segment. Otherwise there might be none left for the
-        # snapshot, without which the old segments cannot be deleted.
+        # Wait for enough disk space before starting a new log segment. The purge must still have room for a snapshot
+        # afterwards, because the old segments can be deleted only after a snapshot.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
             segment = wal.begin_segment()
             last_index = wal.memory.last_index
             self._wake()
-            # Wait until the old segments' entries are applied. ``min`` covers the case that a new leader truncates some
-            # of them.
+            # Wait until all entries in the old segments are applied. If a new leader truncates the log to before
+            # ``last_index``, wait only for the entries that remain.
             await self._until(lambda: self._applier.index >= min(last_index, wal.memory.last_index))
             files = await self._free_value_files(last_index)
             await self._until(lambda: self._discard_log(segment, last_index))
@@ -113,8 +113,8 @@ class Purger:
     def _next_batch(self, numbers: list[int]) -> set[int]:
         """Choose the value files to rewrite next: as many from the start of ``numbers`` as fit in half the free space.
 
-        Each batch must be followed by a snapshot, so small batches are wasteful. That half must therefore suffice for
-        all the files, or be at least the size of the last snapshot. With less space, return an empty set.
+        Each batch must be followed by a snapshot, so small batches are wasteful. If half the free space is less than
+        the size of the last snapshot, return an empty set, unless all the files fit.
         """
         totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
         max_bytes = self._room_bytes // 2
@@ -130,7 +130,10 @@ class Purger:
         await self._compactor.next_snapshot()
 
     def _discard_log(self, segment: int, last_index: int) -> bool:
-        """Try to discard the entries up to an index. Return whether the segments before ``segment`` are deleted."""
+        """Try to discard the log entries up to ``last_index``.
+
+        Return whether all log files with a number below ``segment`` have been deleted.
+        """
         self._compactor.discard_log(last_index)
         self._wake()
         return self._store.wal.oldest_file() >= segment

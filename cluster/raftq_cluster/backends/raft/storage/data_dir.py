@@ -32,8 +32,8 @@ OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
 MAX_IDENTITY_BYTES: Final = 64 << 10
 
 _TEMPORARY_NAME: Final = f"{IDENTITY_NAME}.new"
-# A directory without an identity file counts as new only if it contains nothing but these names. "cluster-secret" is
-# stored in the data directory if the user has no home directory.
+# A directory without an identity file counts as new only if it contains nothing but these names. The list includes
+# "cluster-secret" because that file is stored here if the user has no home directory.
 _ALLOWED_WITHOUT_IDENTITY: Final = frozenset(
     {LOCK_NAME, _TEMPORARY_NAME, "lost+found", "cluster-secret"}
 )
