@@ -35,9 +35,10 @@ JOBS: Final = "jobs"  # this field lists the ids of the jobs that were passed as
 
 PROGRESS: Final = "progress"  # this header field holds the progress that the job reports
 
-# Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
-# This field says since when the job's arguments have not matched the workers' code, in ms since the epoch.
+# This header field holds the time at which a worker first found that the job's arguments do not match its code, in ms
+# since the epoch.
 INCOMPATIBLE_SINCE: Final = "incompatible_since"
+# These header fields are removed when a run writes its progress, and when the job fails or ends.
 TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 
 
@@ -110,8 +111,8 @@ def final_header(task: Task) -> dict[str, Any] | None:
 def completion(task: Task, result: object = UNSET, function_keep_ms: int | None = None) -> Change:
     """Return the change that finishes a job.
 
-    ``function_keep_ms`` is the job function's ``keep`` option. It is sent only as a fallback. Normally, the node uses
-    the value that workers have stored in the cluster at their start.
+    ``function_keep_ms`` is the job function's ``keep`` option. Workers store that option in the cluster when they
+    start, and the node normally uses the stored value. The value sent here is only a fallback.
     """
     return Change(
         id=task.id,
@@ -133,7 +134,7 @@ def cancellation(task: Task, reason: str, code: ReasonCode) -> Change:
 def incompatible_ms(task: Task) -> int:
     """Return for how long the job's arguments have not matched the workers' code.
 
-    ``task`` must come from the claim, because its ``modified`` serves as the current time.
+    Pass the task as it was when the worker claimed it, because ``task.modified`` is used as the current time.
     """
     since_ms = decode_header(task.job_header).incompatible_since
     return 0 if since_ms is None else task.modified - since_ms

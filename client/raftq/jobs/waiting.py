@@ -19,16 +19,18 @@ J = TypeVar("J", bound=Job[Any])
 
 JOBS_PER_POLL: Final = 256
 MAX_READS_PER_S: Final = 1_500  # the maximum rate at which unfinished jobs are read
-MIN_PAUSE_S: Final = 0.02  # the shortest pause between polls; it grows while no job ends
+MIN_PAUSE_S: Final = 0.02  # the shortest pause between polls; pauses get longer while no job ends
 MAX_PAUSE_S: Final = 1.0
 
 
 def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompleted[J]":
     """Yield each of these jobs or workflows when it has finished, has failed permanently, or was cancelled.
 
-    The iterator works with ``for`` and ``async for``, and has a length for tqdm. It yields one handle for each that
-    you pass, in no particular order. It polls 256 jobs at a time, at least once a second, and faster while it
-    finds ended ones. After its first response, it continues through outages. ``timeout`` counts from this call.
+    The iterator works with ``for`` and ``async for``, and has a length for tqdm. It yields the handles that you pass,
+    in no particular order. A handle that you pass twice is yielded twice. ``timeout`` counts from this call.
+
+    The iterator polls 256 jobs at a time, at least once a second, and faster while jobs keep ending. Once a poll has
+    succeeded, the iterator keeps polling through outages.
 
     A job that does not exist, for example because it was replaced or is not kept, is yielded too. Its ``result()``
     raises ``JobNotFound``.
@@ -127,7 +129,8 @@ async def _has_ended(client: AsyncClient, job: Job[Any], tasks: dict[str, Task])
     queue = job.function.queue
     task = tasks.get(ref.id)
     if ref.is_by_key and (task is None or task.queue != queue or task.cancelled):
-        # No job was found for this key yet, or that job has ended. Look the key up, because a newer job may have it.
+        # The handle identifies its job by key, and we know of no active job with that key. A newer job may have taken
+        # the key, so look it up.
         task = await ref.look_up(client)
     if task is None or task.queue not in queues_of(queue):
         ref.check_is_sent()

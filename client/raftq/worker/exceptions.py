@@ -44,7 +44,7 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
 class CannotContinue(Reject):
     """Dead-letters a task with a ``Task.reason_code``.
 
-    The code tells operators and the cluster what the task needs in order to run again, such as compatible code.
+    The reason code tells operators and the cluster what the task needs to run again, such as a compatible worker.
     """
 
     def __init__(self, err: str, reason_code: ReasonCode) -> None:
@@ -55,8 +55,8 @@ class CannotContinue(Reject):
 class NoCompatibleCode(CannotContinue):
     """Dead-letters a job that no worker's code can run.
 
-    If the job is a workflow's child, it is dead-lettered too, whereas other errors are passed on to the parent
-    workflow. This keeps an incompatible deploy from making the parent fail and undo its steps.
+    Normally, a workflow's child job passes its error on to the parent workflow. With this error, the child is
+    dead-lettered instead, so that an incompatible deploy does not make the parent fail and undo its steps.
     """
 
     def __init__(self, err: str) -> None:
@@ -124,8 +124,8 @@ def errors_in(error: BaseException) -> list[BaseException]:
 def only_error(error: BaseException) -> BaseException:
     """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group.
 
-    Concurrent calls are often throttled together, so a group may contain only snoozes. In that case, return the snooze
-    with the widest scope. If several have that scope, return the longest.
+    If all errors in the group are ``Snooze`` exceptions, return the one with the widest scope, and break ties by the
+    longest delay. Such a group is common when several concurrent calls hit the same rate limit.
     """
     errors = errors_in(error)
     if len(snoozes := [leaf for leaf in errors if isinstance(leaf, Snooze)]) == len(errors):

@@ -31,16 +31,16 @@ from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
-# Events are added to a journal entry until their total size exceeds this limit. So an entry can hold this many bytes
-# plus one value of the maximum size. A node accepts that, because its limit for an entry is 1 MiB above that for a
-# value.
+# A journal entry takes no more events once their total size exceeds this limit. The last event can overshoot the limit
+# by a value of the maximum size. The entry still fits, because a node accepts entries up to the maximum value size plus
+# 1 MiB.
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
 # How long an append is retried while the store is full. Then the worker releases the workflow.
 FULL_STORE_WAIT_S: Final = 10.0
 # How long a workflow pauses if a full store has refused its entry. The steps whose results were lost then run again.
 FULL_STORE_PAUSE: Final = "1m"
 NO_ROOM: Final = "the store had no room for the result of"
-# The maximum number of steps that the ``NO_ROOM`` error names, because a full store accepts only a short error.
+# The ``NO_ROOM`` message lists at most this many steps, because a full store accepts only a short error message.
 MAX_NAMED_RESULTS: Final = 10
 
 _log = logging.getLogger("raftq.worker")
@@ -66,7 +66,10 @@ async def read_journal(client: AsyncClient, id_: str) -> list[wire.JournalEntry]
 
 
 async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.JournalEntry]:
-    """Return the journal of an ended child of ``function``, or [] if it is gone or another task has taken its id."""
+    """Return the journal of a child workflow that has ended. ``function`` is the child's workflow function.
+
+    Return [] if the child no longer exists, or if another task has taken its id.
+    """
 
     async def versions() -> list[tuple[int, int]]:
         tasks = await client.tasks(id=id_, omit_values=True)
@@ -100,7 +103,7 @@ class Draft(NamedTuple):
         message_count: the number of inbox messages that the entry consumes.
         inserts: the child tasks that the entry starts.
         changes: the changes that make older tasks give up their keys, so that the new children can use those keys.
-        appends: the journal copies for new children that resume failed ones. Each gets the failed child's journal.
+        appends: if a new child resumes a failed child, these copy the failed child's journal to the new child.
     """
 
     entry: wire.JournalEntry
@@ -145,11 +148,12 @@ class Journal:
         self.only_signals: tuple[str, ...] | None = None
         """Tells the node, with each append, which signal names to accept for this workflow. None means all."""
         self.has_stream = False  # whether an earlier claim has written to the output stream
-        self.last_status = wire.Waits()  # the status that was stored before this claim
+        # What the workflow was waiting for, as stored before this claim.
+        self.last_status = wire.Waits()
         self.unstored_attempts: dict[int, str] = {}
-        """The labels of step attempts whose large results are not stored yet, by step number.
+        """The step attempts whose large results are not stored yet, such as ``{3: "step 3 (attempt 1)"}``.
 
-        If a full store refuses the results, these attempts count as failed.
+        If the cluster has no room for the results, these attempts are recorded as failed.
         """
         self._services = services
         self._task = task
@@ -212,7 +216,8 @@ class Journal:
     def step_in_stream(self, number: int) -> str:
         """Return the label of a step in the output stream.
 
-        Step numbers begin again after a restart, so the label then also has the start position of the new journal.
+        Normally, the label is the step's number. When a workflow restarts, it gets a new journal and reuses its step
+        numbers. To stay unique, labels then begin with the position at which the new journal starts, as in "40.3".
         """
         return f"{self._start}.{number}" if self._start else str(number)
 
@@ -281,9 +286,8 @@ class Journal:
     async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
         """Commit a journal entry together with the task's new progress report, if any. Return the error, or None.
 
-        If the store has no room for the progress, the entry is committed without the progress. The exception is an
-        entry that replies to a client's update request. Such an entry fails, because the client must be able to read
-        the progress as soon as it has the reply.
+        If the store has no room for the progress, the entry is committed alone. But an entry that replies to a client's
+        update request fails instead, because the client must be able to read the progress as soon as it has the reply.
         """
         error: Exception | None = None
 

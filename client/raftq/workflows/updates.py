@@ -1,8 +1,10 @@
 """Typed signals and updates. An update is a signal that gets a reply. This module does no I/O.
 
-A workflow waits for a step, but not for a reply. So a reply is stored as metadata of a journal entry. During a replay,
-the workflow function calls ``reply`` again. The new value is ignored in favour of the stored reply, because the sender
-may already have received that reply.
+Sending a reply is not a workflow step: the workflow does not wait for it. The reply is stored as metadata of a journal
+entry.
+
+During a replay, the workflow function calls ``reply`` again. The new value is ignored in favour of the stored reply,
+because the sender may already have received that reply.
 """
 
 import weakref
@@ -38,8 +40,10 @@ class SignalTypes(NamedTuple):
 class Signal(Generic[V, R]):
     """The name of a signal and the type of its value, which a workflow shares with its senders.
 
-    With ``reply``, the type of the reply, it is an *update*: ``flow.receive`` returns an :class:`UpdateRequest`, and
-    senders call :meth:`WorkflowHandle.update`. Type checkers infer classes; name other types, as in
+    To declare an *update*, a signal that gets a reply, pass the reply's type as ``reply``. Then ``flow.receive``
+    returns an :class:`UpdateRequest`, and senders call :meth:`WorkflowHandle.update`.
+
+    Type checkers can infer the types if they are plain classes. Otherwise, give the type parameters explicitly:
     ``Signal[int | None, str]("limit", int | None, reply=str)``.
 
     Raises:
@@ -70,7 +74,10 @@ class Signal(Generic[V, R]):
         return f"Signal({self.name!r})"
 
     def matches(self, request: object) -> "TypeGuard[UpdateRequest[V, R]]":
-        """Return whether ``receive_any`` has returned a request of this update. Type checkers then know its types."""
+        """Return whether a value from ``receive_any`` is an ``UpdateRequest`` for this signal.
+
+        If so, type checkers narrow ``request`` to this signal's value and reply types.
+        """
         return isinstance(request, UpdateRequest) and _name_of(request) == self.name
 
 

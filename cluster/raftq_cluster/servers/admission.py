@@ -49,8 +49,8 @@ class AdmissionControl:
         ``charge`` is called to count the connection against the token's connection quota.
 
         Raises:
-            Refusal: ``unauthenticated``; ``too_busy``: the token has too many connections; ``unavailable``: the
-                token's issuer has not responded yet.
+            Refusal: ``unauthenticated`` if the token is not accepted, ``too_busy`` if it has too many connections, or
+                ``unavailable`` if its issuer has not responded yet.
         """
         admission = self._authenticator.admit(secret)
         if not self.is_open and (refused := charge(admission.service.tenant)) is not None:
@@ -106,7 +106,8 @@ class RequestBody:
         """Reserve memory for a body of this total size.
 
         Raises:
-            Refusal: ``too_large``; ``too_busy``: the token has used its quota of request memory.
+            Refusal: ``too_large`` if the size exceeds the limit, or ``too_busy`` if the client's token has used up its
+                quota of request memory.
         """
         self.check_size(size_bytes)
         if self._memory is not None and size_bytes > self._charged_bytes:
@@ -114,6 +115,6 @@ class RequestBody:
             self._charged_bytes = size_bytes
 
     def append(self, chunk: bytes) -> None:
-        """Add a chunk. Raises as :meth:`reserve`."""
+        """Add a chunk. Raises the same errors as :meth:`reserve`."""
         self.reserve(len(self._data) + len(chunk))
         self._data += chunk

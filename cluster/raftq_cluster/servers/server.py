@@ -18,10 +18,10 @@ class Server:
     """Serves one node's service on one port.
 
     Args:
-        service: must be started, and stop after this server.
+        service: must already be running. Stop it only after this server has stopped.
         limits: keeps all connections of this server, and limits their number.
         connect: creates the asyncio protocol for a new connection.
-        address: host and port to listen on; with port 0 the system chooses one, see ``address``.
+        address: host and port to listen on. With port 0, the system picks a port, which ``self.address`` reports.
         tls: returns the TLS context for a new connection; None: connections are not encrypted.
         tls_required_error: returns the error response for a client that connects to a TLS port without TLS.
     """

@@ -2,14 +2,15 @@
 
 A *completion* is a change with ``ChangeOptions.completes``. It gives only the job's result or error.
 
-Where the job goes depends on the state, so it is decided here, before any check. The first line that applies wins:
+What happens to the job depends on its current state. This module decides that before the request is checked. The first
+rule that applies wins:
 
 - The job has already ended: the completion fails with a version conflict.
 - The job is cancelled, and the request has follow-ups such as inserts: the completion fails with a version conflict.
 - The job is cancelled: it is released, which ends it as cancelled.
 - The completion has an error: the job moves to the dead-letter queue, which counts as an attempt.
 - The job has a ``keep`` time: it moves to the done queue, and stays there for that time.
-- The caller is the job's claimant itself (not a proxy), and the job is not dead-lettered: the job is deleted.
+- The job's claimant has sent the request itself, and the job is not dead-lettered: the job is deleted.
 - Otherwise the job moves to the done queue, and its key is freed. It is not deleted, because only a delete by the
   claimant counts as a success.
 
@@ -129,10 +130,11 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
 
 
 def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
-    """Return a job completion as a move, so that ``service/access/opa`` can ask for its permissions in advance.
+    """Convert a job completion to a move: to the done queue, or to the dead-letter queue if the job has failed.
 
-    The move goes to the task's done queue, or to its dead-letter queue after an error. The real completion may turn out
-    to be a delete or a release instead. The move's permissions, plus the permission ``change``, cover those cases too.
+    ``service/access/opa`` also uses this to find out in advance which permissions a completion needs. The completion
+    may later become a delete or a release instead. The permissions for the move, plus the permission ``change``, cover
+    those cases too.
     """
     asked = op.ChangeOptions(*change.options)
     if change.err:

@@ -29,8 +29,8 @@ MAX_EMPTY_SETS_KEPT: Final = 100_000
 MAX_EMPTY_SETS: Final = 1_000_000
 # The most empty doc sets that one log entry deletes (a few milliseconds of work).
 MAX_DELETED_SETS: Final = 2_000
-# The slack for stale items in ``DocStore.deletion_heap``. The heap is rebuilt when its length exceeds twice the number
-# of empty doc sets by more than this.
+# ``DocStore.deletion_heap`` is rebuilt without its stale items when it grows beyond two items per empty doc set, plus
+# this many.
 MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
@@ -42,8 +42,8 @@ _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrg
 def charged_name(namespace: str, key: str) -> str:
     """Return the name that decides which prefix's storage quota a doc set counts toward.
 
-    Normally that name is the namespace. The exception is ``DELETIONS_NAMESPACE``, which stores the requests of all
-    prefixes to delete job history. There, the key begins with the prefix, so return the key.
+    Normally, that name is the namespace. But all prefixes share ``DELETIONS_NAMESPACE``, which stores requests to
+    delete job history. In that namespace, each key begins with its owner's prefix, so return the key.
     """
     return key if namespace == DELETIONS_NAMESPACE else namespace
 
@@ -122,7 +122,7 @@ class DocSet:
         return doc_row(self.namespace.name, doc, self.lock)
 
     def sorted_docs(self) -> list[Doc]:
-        """All docs by secondary key and id."""
+        """Return the set's docs, sorted by secondary key and then by id."""
         return sorted(self.docs.values(), key=_secondary_key_and_id)
 
     def delete_at(self) -> int:
@@ -179,10 +179,11 @@ class DocStore:
         # A heap of (deletion time, namespace, key) for empty sets. If a set changes, its old item stays in the heap,
         # and is skipped later.
         self.deletion_heap: list[tuple[int, str, str]] = []
-        self.gc_index = GcIndex()  # the namespaces whose names ask for garbage collection
-        # The options of each declared job or workflow function, by queue. They are parsed from the declaring docs.
+        self.gc_index = GcIndex()  # namespaces marked for garbage collection (``gc=`` in the name)
+        # Each job or workflow function is declared in a doc. These are the options parsed from those docs, by queue.
         self.functions: dict[str, Function] = {}
-        # The queues whose function declaration has changed. They wait here for ``State.update_redeclared``.
+        # The queues whose function declaration has changed. ``State.update_redeclared`` updates their settings and
+        # empties this list.
         self.redeclared: list[str] = []
         self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # ``size_bytes``, broken down by prefix

@@ -1,7 +1,7 @@
 """Submit the operations of requests that arrive together as one batch, as the text protocol does for each connection.
 
-Much of the work of service and backend is done once for each batch, whatever its size. So batching saves a tenth of
-the node's CPU time when 32 connections insert tasks (``scripts/bench http-cpu``).
+The service and the backend have a fixed cost per batch, whatever its size. Sharing that cost saves a tenth of the
+node's CPU time when 32 connections insert tasks (``scripts/bench http-cpu``).
 """
 
 import asyncio

@@ -52,9 +52,9 @@ REFUSED: Final = 3
 class Connection(web.RequestHandler):
     """One connection: aiohttp's protocol class with deadlines and limits.
 
-    The ``limits`` object calls ``sweep()`` periodically. When the node stops, that object calls ``end()`` or
-    ``abort()``. The ``Application`` calls ``request_started()`` and ``request_ended()``. The ``http2`` factory creates
-    the protocol that takes over if the client speaks HTTP/2.
+    - ``ConnectionLimits`` calls ``sweep()`` periodically, and ``end()`` or ``abort()`` when the node stops.
+    - ``Application`` calls ``request_started()`` and ``request_ended()`` for each request.
+    - If the client speaks HTTP/2, the factory ``http2`` creates a protocol that takes over the connection.
     """
 
     # Set by ``ConnectionLimits``. The tenant is the name of the client's token; None until the client has sent one.
@@ -299,7 +299,8 @@ class Connection(web.RequestHandler):
     def _fail_body_if_malformed(self) -> None:
         """Fail the read of the current body if its framing is malformed.
 
-        aiohttp only queues the parser's error behind the current request, which would keep waiting for its body.
+        aiohttp reports a parser error only after the current request has been handled. Without this check, the
+        request's handler would keep waiting for the rest of the body.
         """
         body = self._body
         if body is None or body.is_eof() or not self._messages:

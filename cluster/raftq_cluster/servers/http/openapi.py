@@ -1,6 +1,6 @@
-"""Generate the OpenAPI 3.1 document from the route table and the types of the documents.
+"""Generate the OpenAPI 3.1 document from the route table and the request and response types.
 
-Pure: the same code gives the same document, byte for byte. Statuses and codes come from ``raftq.wire.codes``, schemas
+The output is deterministic, byte for byte. HTTP statuses and error codes come from ``raftq.wire.codes``, and schemas
 from msgspec. Source: OpenAPI 3.1.0, RFC 9457.
 """
 

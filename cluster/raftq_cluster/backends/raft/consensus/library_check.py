@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.config import StartError
 
 VERSION: Final = "0.3.17"
-# The SHA-256 of each source file of that release that a node executes.
+# The expected SHA-256 of the source of each PySyncObj module that a node uses.
 DIGESTS: Final[Mapping[str, str]] = {
     "pysyncobj.syncobj": "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4",
     "pysyncobj.journal": "9cf1eaf6acc704581a4cf7d3de330a404403913107adc91c929778b7e3f35edf",

@@ -22,9 +22,10 @@ def known_peers(
     log entry that this node does not have yet (Raft thesis 4.1).
 
     Args:
-        in_log: the lists in the log, ending with the current one. Earlier lists count, because a member whose removal
-            is not committed may become the leader and must be able to truncate that entry.
-        committed: the newest committed list known from outside the log. It counts if it is newer than the current
+        in_log: the member lists in the log, ending with the current one. Members of earlier lists are included too.
+            Until a member's removal is committed, that member can still become the leader. It must then be able to
+            connect, in order to truncate the removal from this node's log.
+        committed: the newest committed list known from outside the log. It is used only if it is newer than the current
             list, as on a node that has just joined and is still replaying older lists.
         uncommitted: a list that other members reported and that may never be committed. If it is newer than the
             current list, it adds nodes, but never overrides the address or directory of a known one.
@@ -67,7 +68,7 @@ def is_removed(response: Response, identity: NodeIdentity, config_index: int) ->
     if not isinstance(response, FormedNode) or response.cluster_id != identity.cluster_id:
         return False
     member = find(decode_member_list(response.members), identity.node_id)
-    # This node also counts as absent if its id is listed with another data directory, because it has been replaced.
+    # If this node's id is listed with another data directory, a new node has taken the id. So this node is absent.
     is_absent = member is None or bool(
         member.data_dir_id and member.data_dir_id != identity.data_dir_id
     )

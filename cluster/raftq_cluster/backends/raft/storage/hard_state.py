@@ -37,8 +37,10 @@ class _State(NamedTuple):
 class HardStateFile:
     """The current term and this node's vote in it. Made by ``create`` or ``open``. Use it from one thread only.
 
-    ``set`` changes the state only in memory. The write is left to ``begin_sync``, because a slot must not be written
-    while a sync of it is running. ``identity`` seeds the checksums, so that another node's file is not accepted.
+    ``set`` changes the state only in memory, and ``begin_sync`` writes it to the file later. This way, no part of the
+    file is overwritten while it is being synced.
+
+    ``identity`` seeds the checksums, so that another node's file is not accepted.
     """
 
     def __init__(
