@@ -218,8 +218,8 @@ class BatchRun:
 def _as_list(returned: Any) -> list[object]:
     """Return a sequence or an array as a list.
 
-    Raise TypeError for a DataFrame, or for a tuple of columns such as ``labels, scores``. Otherwise, in a batch of two
-    jobs, two columns would be mistaken for the two jobs' results.
+    Raise TypeError for a DataFrame, and for any tuple, because a tuple may hold columns such as ``labels, scores``. In
+    a batch of two jobs, two columns would be mistaken for the two jobs' results.
     """
     items = returned.tolist() if is_array(returned) else returned
     # The check for ``tolist`` accepts array-like objects, such as a pandas Series.

@@ -647,7 +647,7 @@ def stored_key(key: object) -> str:
 def _try_defer(job: Job[Any], insert: Insert) -> bool:
     """Try to postpone the enqueuing of a new job. Return False if the caller must send the job now.
 
-    If the currently running job has the same queue and key, the new job is left for that job to commit when it ends
+    If the currently running job has the same queue and key, the new job is left for that job to commit on success
     (see ``RunState.add_follow_up``). Otherwise the new job is offered to the open ``app.batch()``, if there is one.
     """
     if (run := active_run.get()) is not None:

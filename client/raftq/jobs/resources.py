@@ -5,6 +5,7 @@ A resource is isolated from the job that happens to use it first:
 - The resource opens in an empty ``contextvars.Context``. Otherwise the logs and traces of, say, a connection pool's
   background tasks would be attributed to that job.
 - The resource opens in its own thread or asyncio task. If the job times out or is cancelled, the opening continues.
+  The exception is a ``def`` resource that is first used in the main thread: it opens in that thread.
 """
 
 import asyncio

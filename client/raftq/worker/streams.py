@@ -33,10 +33,10 @@ BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
 # A batch takes chunks until it reaches this size, so its last chunk can take it over the limit.
 MAX_BATCH_BYTES: Final = 256 * 1024
-# How long a batch is retried while the cluster's store is full. After this time, the job is snoozed: its attempt ends,
-# but does not count as a failure.
+# How long a batch is retried while the cluster's store is full. After this time, the job or workflow is snoozed: the
+# attempt ends, but does not count as a failure.
 FULL_STORE_WAIT_S: Final = 10.0
-# How long a job is snoozed if its output could not be written because the store was full.
+# How long a job or workflow is snoozed if its output could not be written because the store was full.
 FULL_STORE_PAUSE: Final = "1m"
 
 # The signature of ``Committer.submit_waiting``.
@@ -142,7 +142,7 @@ class StreamWriter:
     def keep(self) -> Emit:
         """Return a ``keep`` event, which tells readers that the job's next run continues the output written so far.
 
-        The caller commits the event when the job snoozes. Flush the output before calling this.
+        The caller commits the event if the job snoozes after saving its progress. Flush the output before calling this.
         """
         return Emit(self._task.id, self._task.claims, self._offset, mark="keep")
 

@@ -263,7 +263,7 @@ class BaseFlow:
         The result is normally True. It is False for a workflow that had already run past this point before you added
         the ``patched`` call.
 
-        There is one exception: an earlier release may have made the same change without calling ``patched``. If the
+        However, an earlier release may have made the same change without calling ``patched``. If the
         workflow's journal therefore matches only the new path, the result is True.
 
         Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the
@@ -727,7 +727,7 @@ class RunningBody(NamedTuple):
 
 
 running_body: Final = ContextVar[RunningBody | None]("raftq_body", default=None)
-"""The running ``async def`` workflow, so that adapters for other libraries can find it. None outside its function."""
+"""The running ``async def`` workflow, for use by adapters for other libraries. None outside the workflow function."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 

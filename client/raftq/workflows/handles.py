@@ -279,9 +279,9 @@ class WorkflowHandle(Job[R_co]):
             ValueError: this workflow cannot be forked: it is running with compatible code, was already forked, is a
                 child workflow, has lost its key to a newer workflow, or has an unfinished undo (requeue to retry it).
             ValueError: ``step`` does not exist, or an earlier step cannot be reused.
-            ValueError: you must pass ``step`` explicitly. That is the case if the workflow has not failed but only
-                lacks compatible code, if the fork could repeat a successful step that was not undone, or if the fork
-                could contradict an answer that a signal's sender already has.
+            ValueError: you must pass ``step`` explicitly. That is the case if the workflow has finished, if it has not
+                failed but only lacks compatible code, if the fork could repeat a successful step that was not undone,
+                or if the fork could contradict an answer that a signal's sender already has.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

@@ -66,7 +66,7 @@ async def read_journal(client: AsyncClient, id_: str) -> list[wire.JournalEntry]
 
 
 async def read_ended_child(client: AsyncClient, id_: str, function: str) -> list[wire.JournalEntry]:
-    """Return the journal of a child workflow that has ended. ``function`` is the child's workflow function.
+    """Return the journal of a child workflow that has ended. ``function`` names the child's workflow function.
 
     Return [] if the child no longer exists, or if another task has taken its id.
     """

@@ -532,8 +532,9 @@ class WorkflowMachine:
     def held_signals(self) -> dict[str, wire.Signal]:
         """Return the *held* signals, by signal number.
 
-        A signal is held if an asyncio task has received it, but the workflow function has not awaited that task. For
-        example, the function waits for the first of two ``receive`` tasks, and ignores the other one.
+        A signal is held if a ``receive`` call that runs as its own asyncio task has taken it, but the workflow function
+        has not awaited that task. For example, the function waits for the first of two ``receive`` tasks, and ignores
+        the other one.
         """
         tasks = self.receiving_tasks
         self.receiving_tasks = {

@@ -30,7 +30,7 @@ C = TypeVar("C", bound=_Asked)
 
 
 def is_optional(row: Row) -> bool:
-    """Return whether a command is a timeout. Timeouts are the only commands that new code may freely add or remove."""
+    """Return whether a command is a timeout. Timeouts are the only commands that new code may add or remove."""
     return row.kind == "timer" and row.digest != ""
 
 

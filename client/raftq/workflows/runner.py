@@ -621,7 +621,8 @@ class Runner:
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
-        # The children whose keys are held by other tasks. Each maps to a change that frees its key, or to None.
+        # The children whose keys are held by other tasks. Each maps to a change that frees its key, or to None if
+        # the key cannot be freed.
         conflicts: dict[Command, Change | None] = {}
         while True:
             commands = _limited(self._commands_to_record(fed), max_children)
@@ -924,7 +925,7 @@ class Runner:
 
 
 def _body_caller(program: Program, services: WorkerServices, task: Task) -> Callable[..., object]:
-    """Return a wrapper, ``call(method, *args)``, for all calls that run the workflow function.
+    """Return a wrapper, ``call(method, *args)``, for the machine methods that run the workflow function.
 
     If the worker has a supervisor, the wrapper gives each call a deadline. The supervisor can then notice that the
     workflow function blocks.

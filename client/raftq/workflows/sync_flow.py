@@ -162,9 +162,8 @@ class Flow(BaseFlow):
     ) -> list[R | Exception]: ...
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""
-        listed = list(
-            items
-        )  # iterate in the workflow's thread, because a generator may use the flow
+        # Iterate in the workflow's thread, because a generator may use the flow.
+        listed = list(items)
         return self._await(lambda flow: flow.map(function, listed, **options))
 
     def compensate(self) -> None:

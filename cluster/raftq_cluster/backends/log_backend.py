@@ -114,7 +114,7 @@ class LogBackend(ABC):
             asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
-        """Unregister and return enough waiting claims to take the tasks that ``operations`` will make ready.
+        """Unregister and return waiting claims that can take the tasks that ``operations`` will make ready.
 
         Also return the callback for the claims' outcomes. In the log entry, the caller must put the claims after the
         operations.

@@ -8,8 +8,8 @@ A verb is a kind of request, such as ``claim``. There are three types of verb:
 - A ``CompoundVerb`` is similar, but turns the request into several independent operations.
 - An ``AsyncVerb`` has a coroutine function, ``run``, and a rule that selects the shards to run in (``shard_rules``).
 
-The ``run`` functions are in this module, named after their verbs. The ``build`` functions are in ``requests``, and the
-``render`` functions are in ``responses``.
+The ``run`` functions in this module are named after their verbs. Most ``build`` functions are in ``requests``, and most
+``render`` functions are in ``responses``. The packages ``jobs``, ``schedules`` and ``workflows`` have further handlers.
 """
 
 import asyncio

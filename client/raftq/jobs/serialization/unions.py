@@ -4,7 +4,7 @@ JSON has no classes, so the decoder chooses a class by the object's keys. After 
 The writer therefore stores two pieces of metadata with the value:
 
 - ``members``: how many instances of each class are in each field.
-- ``rivals``: the classes that could be confused. For a ``Paid`` in ``Paid | Refunded``, these are both classes.
+- ``rivals``: the classes that could be confused. For a ``Paid`` in ``Paid | Refunded``, it lists both classes.
 
 The reader counts the instances again. If a field now has fewer of one class and more of another, the reader refuses
 the value. Two kinds of code changes are tolerated:

@@ -9,7 +9,7 @@ whose behalf a thread works, so this module wraps the two ways in which librarie
   ``contextvars.Context`` in which the call will run.
 
 The attempt does not wait for threads that the job's function starts directly. An attempt that was not interrupted does
-not wait at all. The reason is that the work that is left running may never end.
+not wait at all. In both cases, the work in the other threads may never end.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ class AttemptThreads:
     def call(self, function: Callable[..., Any], /, *args: Any) -> Any:
         """Call a synchronous function, and return its result.
 
-        If the function is interrupted, first wait for any calls that it has passed to thread pools.
+        If the function is interrupted, do not return or raise until its calls in thread pools have ended.
 
         This method sets a context variable, so run it in a separate ``contextvars.Context``.
         """
@@ -59,7 +59,7 @@ class AttemptThreads:
     async def await_(self, work: Awaitable[Any]) -> Any:
         """Await ``work``, and return its result.
 
-        If ``work`` is interrupted, first wait for any calls that it has passed to thread pools. Only a second
+        If ``work`` is interrupted, do not return or raise until its calls in thread pools have ended. Only a second
         cancellation cuts this wait short.
 
         This method sets a context variable, so run it in a separate asyncio task.

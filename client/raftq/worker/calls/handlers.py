@@ -229,8 +229,8 @@ class Context:
     def change_value(self, value: object) -> None:
         """Set a new value for the task while the handler runs. You can call it from any thread, as often as you like.
 
-        The value must be JSON. The worker stores the latest value at most once a second. If the task runs again, it
-        starts with the last stored value.
+        The value must be JSON. The worker stores the latest value at most once a second, and also when it commits a
+        retry. If the task runs again, it starts with the last stored value.
 
         While the node is full, the write is postponed if the value has grown by over 400 bytes since the last write.
         """

@@ -27,7 +27,7 @@ def format_error(error: BaseException) -> str:
 
 
 def headline(error: BaseException) -> str:
-    """Format an error without its traceback. For a RetryError or Reject, also omit the name of the type."""
+    """Format an error without its traceback. For a RetryError or Reject with a message, return only that message."""
     try:
         text = own_message(error) or "".join(traceback.format_exception_only(error)).strip()
     except Exception:  # noqa: BLE001 - as in ``format_error``

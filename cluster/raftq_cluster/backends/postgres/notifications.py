@@ -130,7 +130,7 @@ class Reader(Protocol):
         ...
 
     def oldest_needed_index(self) -> int:
-        """Return the oldest log index for which the node may still read task values from the database."""
+        """Return the log index of the oldest state whose task values the node may still read from the database."""
         ...
 
     def insert_limits(self) -> InsertLimits:

@@ -134,7 +134,7 @@ class GroupCommit:
         """Record that clients have received their responses, and may now send new proposals.
 
         One new proposal is expected for each completed proposal, and the next log entry waits for the new ones. That
-        wait lasts as long as the previous entry took to complete, but at most ``MAX_WAIT_S``.
+        wait times out after the time that the previous entry took to complete, or ``MAX_WAIT_S`` if that is shorter.
 
         The caller must first queue the proposals that have already arrived. Otherwise they would be counted as new.
         """

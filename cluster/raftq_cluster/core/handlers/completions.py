@@ -10,7 +10,8 @@ rule that applies wins:
 - The job is cancelled: it is released, which ends it as cancelled.
 - The completion has an error: the job moves to the dead-letter queue, which counts as an attempt.
 - The job has a ``keep`` time: it moves to the done queue, and stays there for that time.
-- The job's claimant has sent the request itself, and the job is not dead-lettered: the job is deleted.
+- The job's claimant has sent the request itself (not through a proxy), and the job is not dead-lettered: the job is
+  deleted.
 - Otherwise the job moves to the done queue, and its key is freed. It is not deleted, because only a delete by the
   claimant counts as a success.
 

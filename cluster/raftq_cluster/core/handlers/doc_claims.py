@@ -107,7 +107,10 @@ def _clamp_lease_ms(state: State, names: Sequence[tuple[str, str]], lease_ms: in
 def _hold(
     state: State, namespace: str, key: str, claimant: str, until_ms: int, token: str
 ) -> DocSet:
-    """Lock a doc set and increment the lock's version. Create the set if needed, and charge it to the token's quota."""
+    """Lock a doc set and increment the lock's version.
+
+    Create the set if needed, and charge it to the access token's quota.
+    """
     store = state.docs
     existing = store.set_of(namespace, key)
     version = 1 + (store.first_version if existing is None else existing.lock.version)

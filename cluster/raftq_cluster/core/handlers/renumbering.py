@@ -77,7 +77,8 @@ def is_too_costly(
 
     - Each changed task is renumbered, together with its existing dependents.
     - The transaction itself can add dependents. If one pair makes B wait for C, and a later pair makes C wait for D,
-      then B is renumbered with C. In such a case, the cost of all earlier pairs is added too.
+      then B is renumbered with C. So if an earlier pair waits for a task that is renumbered, the cost of all earlier
+      pairs is added too.
 
     The estimate can be too low: in the example, B's dependents are renumbered twice but counted once. The error is
     bounded, because a chain of n such pairs costs about n * n, so ``MAX_COST`` allows only about 30 pairs in a chain.

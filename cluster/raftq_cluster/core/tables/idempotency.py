@@ -43,7 +43,7 @@ MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-# The length of ``RequestHeader.fingerprint``, which is a hash of the request and the caller's access token.
+# The length of ``RequestHeader.fingerprint``, which is a hash of the request and the access token's name.
 FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)

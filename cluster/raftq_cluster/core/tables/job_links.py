@@ -97,7 +97,7 @@ class JobLinks:
         self.failures.setdefault(failure.id, []).append(failure)
 
     def failure_for(self, id_: str, dependent: Task) -> Failure | None:
-        """``dependent`` waits for the task ``id_``. Return that task's ``Failure``, or None if it has not failed.
+        """Return the ``Failure`` of the task ``id_``, for which ``dependent`` waits. Return None if none applies.
 
         Ids can be reused, so one id can have several failures. A failure applies only if ``dependent`` was inserted
         after the failed task was inserted, and before that task failed.

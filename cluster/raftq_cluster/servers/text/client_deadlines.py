@@ -1,8 +1,8 @@
 """Track one client's deadlines: to send a token, to complete a large request, to read its replies, and to close.
 
 Updating the deadlines on every request and reply would be slow. Instead, the server periodically reports the sizes of
-the connection's buffers. A deadline is extended if the client has made progress since the last report: more of a
-request has arrived, or fewer replies are unread. This module does no I/O.
+the connection's buffers. Except for the token deadline, a deadline is extended if the client has made progress since
+the last report: more of a request has arrived, or fewer replies are unread. This module does no I/O.
 """
 
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts

@@ -12,7 +12,7 @@ lacks.
    - A listing, or a read of tasks by id, returns only the queues or tasks that the permissions cover.
 
 4. Only the state machine knows which further permissions a move, an ack or a write to a doc set needs. So the agent is
-   asked separately about all permissions that the operation could need. The allowed ones are granted too.
+   asked in a second round about all permissions that the operation could need. The allowed ones are granted too.
 
 An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. The state
 machine checks these permissions against the queue that each task is in at that moment. So moving a task after the

@@ -49,6 +49,7 @@ class Watches:
 
         A claim, retry, move or deletion always completes the future. The argument ``watch`` selects further triggers:
 
+        - "state": none.
         - "any_change": any other change of the task, such as a new value.
         - "logs": a new record in the task's logs.
 

@@ -12,8 +12,9 @@ task with the same key. This is prevented as follows:
 - A request with an idempotency key but no cutoff time derives a separate key for each attempt on each task. The
   fingerprint of each key is a hash of the request, not of the modification. So a retry gets the stored outcome even if
   it plans a different modification.
-- If a task needs no change, its idempotency key is still sent, with a *probe*: a modification that always fails. The
-  probe returns the outcome that is already stored under that key. If there is none, it stores that nothing was changed.
+- If a task needs no change, such a request still sends the derived key, with a *probe*: a modification that always
+  fails. The probe returns the outcome that is already stored under that key. If there is none, the probe stores that
+  nothing was changed.
 """
 
 from abc import ABC, abstractmethod
@@ -266,8 +267,8 @@ class _Action(ABC):
         )
         sent = [step for step in steps if has_keys or step.plan.modification]
         if self._request.dry_run and self._is_filter:
-            # A dry run submits modifications only to check the client's permissions. Permissions apply to whole queues,
-            # so one task per queue is enough.
+            # With a filter, a dry run tries modifications only to check the client's permissions. Permissions apply to
+            # whole queues, so one task per queue is enough.
             sent = list({step.task and step.task.queue: step for step in sent}.values())
         self._results |= {step.name: step.plan.result for step in steps}
         for step in sent:

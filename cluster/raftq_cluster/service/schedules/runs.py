@@ -1,7 +1,7 @@
 """Decide what happens to a schedule and its open runs when the schedule is due or is triggered. Pure.
 
-A run is *open* until it has ended or failed. If an earlier run is still open, what happens depends on the state of that
-run. (If the schedule allows its runs to overlap, only the latest run is considered.)
+A run is *open* until it has ended or failed. If an earlier run is still open, its state decides whether a new run is
+enqueued. (If the schedule allows its runs to overlap, only the latest run is considered.)
 
 - If the run is running, or is a workflow in progress, it continues. A new run is enqueued only if overlap is allowed.
 - If the run has outdated arguments, options or headers, it is cancelled, and a new run is enqueued.

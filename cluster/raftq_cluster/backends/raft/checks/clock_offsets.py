@@ -5,8 +5,8 @@ timestamp arrived. From this, the receiver calculates the round-trip time and th
 half a round trip (Cristian 1989, NTP). A slow network makes the result less exact, but not wrong.
 
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
-``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. This matters because a node whose
-clock is off should not lead: a majority of the voters always remains eligible.
+``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters always
+remains eligible for leadership, even though nodes whose clocks are off are excluded.
 
 To find the clocks that are off, each clock gets an interval (``_Span``) around its offset. The width is chosen so that
 two clocks agree if their intervals overlap. A clock is ok if some point of its interval lies in a majority of the

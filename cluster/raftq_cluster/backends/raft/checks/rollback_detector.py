@@ -3,6 +3,7 @@
 This node collects and stores the log positions that other members report. At the handshake, it checks each peer against
 those positions. Positions are saved only every ``SAVE_EVERY_S`` seconds, because a sync for each report would be too
 expensive.
+
 The module ``peer_positions`` defines the rules, and ``storage.peer_positions`` handles the file.
 """
 

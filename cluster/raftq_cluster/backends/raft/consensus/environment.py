@@ -37,7 +37,7 @@ class Environment:
     monotonic: Callable[[], float] = time.monotonic  # seconds
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)
-    # Whether this node may start an election. False if its clock is wrong.
+    # Whether the state of this node's clock allows it to start an election; see ``ClockMonitor.may_lead``.
     may_lead: Callable[[], bool] = _always_may_lead
     # Whether this node, as a follower, accepts entries of this size. It refuses them when it is low on disk space.
     may_append: Callable[[int], bool] = _always_may_append

@@ -208,7 +208,7 @@ class Replication:
         """Send each connected peer whatever is due: entries, the commit index, a ReadIndex round or a heartbeat.
 
         Entries and heartbeats also carry the commit index and the ReadIndex round. If neither entries nor a heartbeat
-        go to a peer, an empty append delivers these values when they change:
+        go to a peer, an empty append delivers these values when the peer needs them:
 
         - A new ReadIndex round is sent at once.
         - A new commit index is sent at once if the peer's clients are waiting for an entry.

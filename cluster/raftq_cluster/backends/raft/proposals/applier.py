@@ -129,7 +129,10 @@ class Applier:
         self._pop_proposal = pop_proposal
 
     def note_appended(self, index: int, appended: Appended) -> None:
-        """Cache the parts of an entry that this node has appended, so that ``apply`` need not decode the entry."""
+        """Cache the parts of an entry that this node has appended, so that ``apply`` need not decode the entry.
+
+        Another leader may still overwrite the entry.
+        """
         self._appended[index] = appended
 
     def replace(self, machine: Machine, index: int, members: tuple[Member, ...]) -> None:

@@ -78,7 +78,7 @@ def _is_relayed(dialed: str, advertised: str) -> bool:
 
     ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
     The connection counts as relayed if both are loopback addresses, but their ports differ. Connections to other hosts
-    are not checked, because they may use legitimate port forwarding, and TLS protects them.
+    are not checked, because they may use legitimate port forwarding, and TLS, if enabled, protects them.
     """
     host, _, port = dialed.rpartition(":")
     advertised_host, _, advertised_port = advertised.rpartition(":")
