@@ -188,7 +188,8 @@ class _Unsent:
 
         Raises:
             PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
-            OutcomeUnknown: either all jobs are enqueued or none.
+            OutcomeUnknown: the batch was sent as one request, whose outcome is unknown. Either all jobs are enqueued,
+                or none is.
             RaftqError: any other error means that no job is enqueued.
         """
         bridge_of(self._client()).run(self._send)
@@ -222,8 +223,8 @@ class _Unsent:
         """
         prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
-        # Look up the dependencies' ids only in the first attempt. A retry reuses the idempotency key, so it must send
-        # exactly the same request.
+        # ``_idempotency_key`` is set if an earlier try of this request had an unknown outcome. The retry reuses that
+        # key, so it must send exactly the same request. In that case, do not look up the dependencies' ids again.
         if not self._idempotency_key:
             await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:

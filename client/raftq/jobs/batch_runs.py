@@ -203,7 +203,7 @@ class BatchRun:
         return [run for run in self.runs if run.is_large]
 
     def commits(self) -> list[object]:
-        """Return the outcome of each job in the call: its final commit, or its exception."""
+        """Return the outcome of each job in the call: the result of ``Run.final_commit``, or an exception."""
         outcomes: list[object] = []
         for run in self.runs:
             if run not in self._errors:

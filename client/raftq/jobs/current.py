@@ -21,7 +21,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 # The maximum size of a job's progress as JSON. A node whose store is full lets a task grow by only 400 bytes, so this
-# limit ensures that the progress can still be saved there.
+# limit ensures that the progress can still be stored on such a node.
 MAX_PROGRESS_BYTES: Final = 300
 
 
@@ -83,7 +83,7 @@ class CurrentJob(MigrationHints):
 
         Raises:
             TypeError: the progress is not JSON-serializable, or you change it in place instead of assigning it.
-            ValueError: the progress has more than 300 bytes. Use docs for more.
+            ValueError: the progress is larger than 300 bytes as JSON. Store larger data in the cluster as a doc.
         """
         return read_only(self._header.get(job_state.PROGRESS))
 
@@ -117,7 +117,7 @@ class CurrentJob(MigrationHints):
         Raises:
             TypeError: the chunk is not JSON-serializable.
             ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
-            Reject: the output of this run exceeds 16 MiB, where each chunk counts 33 bytes more than its JSON.
+            Reject: the output of this run exceeds 16 MiB. Each chunk counts as the size of its JSON plus 33 bytes.
             Snooze: the store is full, or the worker has lost the job.
         """
         self._state.emit(chunk)
@@ -137,7 +137,7 @@ class CurrentJob(MigrationHints):
 
         The job must then finish within the worker's ``--drain`` time (default 20 s).
 
-        A long job can save its progress and raise ``Snooze("0s")``, so that another worker continues it.
+        A long job can set :attr:`progress` and raise ``Snooze("0s")``, so that another worker continues it.
         """
         return self._state.context.is_worker_stopping
 

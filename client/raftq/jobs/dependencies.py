@@ -100,8 +100,8 @@ def ended_jobs(app: JobApp, ids: Sequence[str]) -> Results:
     """Return the results of the jobs that another job has as arguments.
 
     Raises:
-        Reject: one of them was cancelled, or is gone.
-        Snooze: one of them has not ended, or is in its dead-letter queue and may yet be requeued.
+        Reject: a job in ``ids`` was cancelled, no longer exists, or has a result that cannot be read.
+        Snooze: a job in ``ids`` has not ended, or is in its dead-letter queue and may yet be requeued.
     """
     return bridge_of(app.client).run(partial(_read_results, ids))
 

@@ -44,7 +44,7 @@ class PendingJobs:
 
         Raises:
             InvalidRequest: an earlier job has the same key, and the two jobs have different, non-empty groups.
-            ValueError: a replacement waits for the job that it replaces, directly or indirectly.
+            ValueError: ``job`` would replace an earlier job, but also waits for that job, directly or indirectly.
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
         ref, first_ref = ref_of(job), ref_of(first)

@@ -280,8 +280,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         To read, list, pause or trigger schedules, see :meth:`raftq.AsyncClient.schedule` and the methods after it.
 
         Raises:
-            TypeError: ``key`` is missing, an option is not listed above, or an argument is a job. Also raised for the
-                same reasons as in :meth:`aenqueue`.
+            TypeError: the option ``key`` is missing, you have set an option other than those listed above, or an
+                argument is a job. Also raised for the same reasons as in :meth:`aenqueue`.
             ValueError: the schedule is invalid.
             InvalidRequest: the key is in use by a schedule of another group, or the jitter exceeds a week.
             TooLarge: the arguments and headers exceed 16 KiB as JSON.

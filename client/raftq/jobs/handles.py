@@ -300,7 +300,7 @@ class Job(MigrationHints, Generic[R_co]):
         from the latest lookup.
 
         Raises:
-            MisuseError: no call of this handle has found a job yet.
+            MisuseError: this handle identifies its job by key, and no lookup has found the job yet.
         """
         if not self._ref.has_id:
             raise MisuseError(f"the id of {self} is not known yet: call status() first")
@@ -311,9 +311,10 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobFailed: the job has failed and does not run again, or it was cancelled.
-            TimeoutError: the job has not finished in this time. It is not cancelled.
-            Reject: you call this inside another job, which must not wait. Pass this job to it as an argument instead.
-            JobNotFound: the result was not stored: the function needs ``keep=``.
+            TimeoutError: the job has not finished within ``timeout``. It is not cancelled.
+            Reject: the caller is itself a job, and a job must not wait for another job. Instead, pass this job as an
+                argument to the job that needs the result.
+            JobNotFound: the job's result is not kept. To keep results, give the function the option ``keep``.
         """
         timeout_s = duration_s(timeout)
         if (in_memory := app_state(self.function.app).in_memory) is not None:
@@ -397,8 +398,8 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobNotFound: the job was deleted after it had finished.
-            InvalidRequest: the job has lost its key to a later job, was cancelled while it waited for other jobs, was
-                cancelled but is still running, or is the failed child of a workflow.
+            InvalidRequest: a later job has taken this job's key. Also raised if this job was cancelled while it waited
+                for other jobs, was cancelled but is still running, or is the failed child of a workflow.
         """
         if await self._ref.act(client, RequeueRequest()) is None:
             raise self._missing_error()
@@ -415,8 +416,8 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobNotFound: the job is no longer kept, or was deleted.
-            InvalidRequest: the cursor is not of this job.
-            Reject: you call this inside another job, and would have to wait.
+            InvalidRequest: the cursor ``after`` does not belong to this job.
+            Reject: the caller is itself a job, and this job has not ended or was enqueued by the caller's current run.
         """
         reader = bridge_of(self.function.app.client).run(partial(self._reader, after))
         while not reader.is_over:

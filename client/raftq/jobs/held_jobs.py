@@ -30,7 +30,7 @@ async def change_held(
     ``find`` reads the task, and ``decide`` says what to do with it. Both are called again after a conflict.
 
     Raises:
-        DependencyError: the task has changed during each try.
+        DependencyError: in all ``MAX_TRIES`` tries, the task was changed by someone else after ``find`` had read it.
     """
     for _ in range(MAX_TRIES):
         task = await find()

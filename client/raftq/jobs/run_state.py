@@ -1,9 +1,9 @@
 """Track what a running job function has changed so far. ``CurrentJob`` is the public view of this state.
 
 - Header fields, such as the progress, are written while the function runs.
-- Follow-up jobs and other changes are only collected. They become part of the final commit, which finishes the job.
+- Follow-up jobs and other changes are only collected. They are sent in the request that finishes the job.
 
-The final commit must fit into one request. ``FinalCommitSize`` checks this each time a change is added, so that the
+That request has a size limit. ``FinalCommitSize`` checks the limit each time a change is added, so that the
 function gets the error while it can still react.
 """
 
@@ -51,7 +51,8 @@ class FinalCommitSize:
         """Add a modification to the total.
 
         Raises:
-            ValueError: the total would exceed a limit, or a value is too large.
+            ValueError: the request would have too many operations or bytes, or a value in ``modification`` is too
+                large.
             InvalidRequest: a value cannot be written as JSON.
         """
         count = self._operations + sum(
@@ -114,7 +115,8 @@ class RunState:
         self._follow_ups = enqueue.PendingJobs()
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
-        # The change that ends the job's own task. ``final_commit`` saves it here, in case the commit must be rebuilt.
+        # The change that ends the job's own task. ``final_commit`` sets this field, and ``_commit`` reads it each time
+        # it builds or rebuilds the request that finishes the job.
         self._ending = Modification()
 
     def is_final(self, error: BaseException) -> bool:
@@ -147,7 +149,7 @@ class RunState:
         self.channel.stream_writer().own.emit(encode_chunk(chunk))
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
-        """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
+        """Add a follow-up job. Raise ``Reject`` if the request that finishes the running job would be too large."""
         if insert.key and (insert.queue, insert.key) == (self.task.queue, self.task.key):
             if self._keeps_key() and not job.is_replacement:
                 self._drop_duplicate(job, insert)
@@ -218,7 +220,7 @@ class RunState:
         self._modifications.append(modification)
 
     def _add_to_size(self, modification: Modification) -> None:
-        """Count a modification towards the final commit. Raise ``Reject`` now if that commit becomes too large."""
+        """Add a modification to ``_size``. Raise ``Reject`` if the request that finishes the job would be too large."""
         try:
             self._size.add(modification, self.channel.node_limits)
         except ValueError as error:
@@ -258,7 +260,7 @@ class RunState:
         return Modification(**merged_fields)
 
     async def _resolve(self, _task: Task, error: DependencyError) -> Modification:
-        """Rebuild the job's final commit after the node has refused it because of a duplicate follow-up job.
+        """Rebuild the commit that finishes the job, after the node has refused it because of a duplicate follow-up.
 
         This happens if follow-up B depends on follow-up A, and an existing job already has A's key (see
         :func:`raftq.jobs.enqueue.inserts_of`). The new commit leaves A out, and makes B depend on the existing job.

@@ -53,7 +53,7 @@ class Run:
         self._is_kept = job_state.is_kept(task, spec_of(function).config.keep_ms)
         # Empty until ``_objects`` creates the run's state and ``CurrentJob`` on first use.
         self._created: list[tuple[RunState, CurrentJob]] = []
-        # The function's encoded return value, which the final commit sends. UNSET if there is nothing to send.
+        # The function's encoded return value, which is sent when the job finishes. UNSET if there is nothing to send.
         self._result: object = UNSET
         self.parent_ids = self._header.jobs
         """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
@@ -96,7 +96,7 @@ class Run:
         job back into its queue, which restarts the cluster's expiry timer. So the worker must expire such a job itself.
 
         Raises:
-            Reject: the header is invalid.
+            Reject: the task's ``job_header`` is invalid.
         """
         if isinstance(self._header, InvalidHeader):
             raise Reject(self._header.reason)

@@ -54,7 +54,8 @@ class StreamReader:
     ``in_memory`` is set in tests. It limits how long a read waits, so that a test without a worker fails fast.
 
     Raises:
-        InvalidRequest: the cursor belongs to another job, or ``is_by_key`` is set and the cursor identifies no job.
+        InvalidRequest: ``after`` contains the hash of another job's id (see :func:`first_cursor_of`). Also raised if
+            ``is_by_key`` is set and a nonzero ``after`` contains no hash.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class StreamReader:
 
         Raises:
             JobNotFound: the task is gone.
-            TimeoutError: in a test, no worker is running.
+            TimeoutError: no event has arrived within ``in_memory.max_wait_s``. This happens only in tests.
         """
         max_wait_s = inf if self._in_memory is None else self._in_memory.max_wait_s
         events = [] if max_wait_s == inf else await self._request(client, 0)

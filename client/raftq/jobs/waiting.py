@@ -36,9 +36,9 @@ def as_completed(jobs: Iterable[J], timeout: Duration | None = None) -> "AsCompl
     raises ``JobNotFound``.
 
     Raises:
-        TimeoutError: a poll after the timeout has failed, or has found jobs that have not ended. They are not
-            cancelled.
-        Reject: you call this inside another job, which must not wait.
+        TimeoutError: ``timeout`` has passed, and some jobs have not ended or their state could not be read. The jobs
+            are not cancelled.
+        Reject: the caller is itself a job, and a job must not wait for other jobs.
     """
     return AsCompleted(jobs, inf if timeout is None else duration_s(timeout))
 

@@ -71,9 +71,10 @@ def worker_of(
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
-        InvalidRequest: there is no function, there are too many, or ``only`` or ``pools`` has an unknown name.
+        InvalidRequest: the apps have no functions, the worker would run more than ``MAX_CLAIM_QUEUES`` functions, or
+            ``only`` or ``pools`` has an unknown name.
         ValueError: two apps have a job with the same queue.
-        TypeError: an option belongs to ``@app.job``, or is a queue setting.
+        TypeError: ``options`` has an option that must be set in ``@app.job`` or on the queue, not on the worker.
     """
     _check_options(set(options))
     client = client or apps[0].client

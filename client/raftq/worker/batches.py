@@ -211,8 +211,8 @@ class BatchCall:
             max_batch = 1
         is_split = max_batch > 0 and len(self._called) > 1
         change = self._retry(context.task, completion, is_early=is_split)
-        # Hide the application's error message, which may quote another task of the batch. An error without application
-        # frames comes from raftq, and is safe to store.
+        # Hide the application's error message, which may quote another task of the batch. If ``frames_of`` finds no
+        # application code in the traceback, the error comes from raftq, and its message is safe to store.
         if is_shared and (error := completion.error) is not None and frames_of(error):
             err = f"{type(error).__name__}: its batch has failed; the worker's log has the message"
             change = replace(change, err=err)

@@ -14,8 +14,8 @@ SAME_REQUEST_S: Final = 1.0  # signals within this time count as one request to 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # The signals that are reset to their default action in a forked child, by the fork hooks at the end of this module.
 _handled_signals: set[int] = {*_STOP_SIGNALS}
-# Contains this process's id during ``call_on_stop_signals``, which activates the fork hooks. A boolean flag would not
-# work, because a forked child would inherit it.
+# Contains this process's id inside a ``with call_on_stop_signals(…)`` block. The fork hooks act only if the forking
+# process is in this set. A boolean flag would not work, because a forked child would inherit it.
 _pids_with_handlers: set[int] = set()
 
 

@@ -62,7 +62,7 @@ class Output:
         """Queue a chunk of JSON. Thread-safe, and does not block.
 
         Raises:
-            Reject: the attempt's output exceeds the stream's size limit, which also bounds the queued chunks.
+            Reject: the attempt's output exceeds the stream's size limit. Chunks that are still queued count too.
             Snooze: the store is full, or the worker has lost the task.
             MisuseError: the attempt has ended.
         """

@@ -341,8 +341,9 @@ class Attempt:
 
         The result's validators may need the context that the middlewares have set up.
 
-        An encoding error is saved, and raised only after the middlewares have exited. Otherwise a middleware might see
-        the error and roll back the step's work. Only the step's undo function should reverse that work.
+        An encoding error is held in ``_encoded``, and raised only after the middlewares have exited. Otherwise a
+        middleware might see the error and roll back the step's work. Only the step's undo function should reverse that
+        work.
         """
         if not (self._is_undoing or isawaitable(result)):
             try:

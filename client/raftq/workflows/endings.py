@@ -56,7 +56,7 @@ _FINAL_CHILD: Final = (
 
 
 class Endings:
-    """Builds the final commit of one claim of a workflow.
+    """Builds the commit with which a worker releases or ends the task of a workflow that it has claimed.
 
     Each commit says how far the worker has read the workflow's inbox. If a newer message has arrived, the cluster does
     not let the workflow sleep or end, so that the message is not missed.

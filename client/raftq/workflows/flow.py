@@ -145,8 +145,9 @@ class BaseFlow:
             name: the step's name in the journal. After you rename or move its function, pass the old ``module.name``.
 
         Raises:
-            TypeError: ``undo`` is a job with options that need its queue, such as ``rate`` or ``pool``; or its result
-                could not be stored.
+            TypeError: ``undo`` is a job with an option that works only when the job is enqueued, such as ``rate`` or
+                ``pool``.
+            TypeError: the return type hint of ``undo`` is a type that raftq cannot decode.
             MisuseError: ``undo`` is a workflow or a batch job.
         """
         # Validate ``undo`` now. By the time it is called, its step has already run, and an error would come too late.
@@ -341,8 +342,9 @@ class AsyncFlow(BaseFlow):
         arguments are shared with the workflow. If the function changes those, a replay does not repeat the change.
 
         Raises:
-            TypeError: no result could be decoded by the return type hint, or the function is a job with options that
-                need its queue, such as ``rate`` or ``key``.
+            TypeError: the function's return type hint is a type that raftq cannot decode.
+            TypeError: the function is a job with an option that works only when the job is enqueued, such as ``rate``
+                or ``key``.
             MisuseError: the function is a workflow, or it enqueues a job or a workflow. Use :meth:`child` or
                 :meth:`enqueue` instead.
         """
@@ -626,7 +628,7 @@ class AsyncFlow(BaseFlow):
 
         Raises:
             TimeoutError: no such signal was sent in time. A later one stays unread.
-            TypeError: no value could be decoded as ``type_``.
+            TypeError: ``type_`` is a type that raftq cannot decode.
         """
         _, value = await self._receive([signal_of(name, type_)], timeout)
         return value

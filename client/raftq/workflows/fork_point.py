@@ -63,8 +63,9 @@ class ForkPoint(Generic[C]):
 
     def _expect(self, entries: Sequence[JournalEntry]) -> None:
         self._entries = entries
-        # A fork of a fork has several fork points. If the previous one still waits for its ``Forked`` event, do nothing
-        # yet: ``leave`` calls this method again at that event.
+        # A fork of a fork has several fork points. If ``is_passed`` is set, the replay has passed the previous fork
+        # point, but has not reached its ``Forked`` event. Do nothing yet in that case, because ``leave`` calls this
+        # method again at that event.
         if entries and not self.is_passed:
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)

@@ -185,7 +185,7 @@ class Journal:
     def bookmark(self) -> Bookmark | None:
         """Return a bookmark for the last entry of this claim, or None if the claim has no entry.
 
-        That entry may still be waiting to be stored by the claim's final commit.
+        If that entry was passed to ``defer``, it may not be stored yet.
         """
         if self._deferred is not None:
             text = msgspec.json.encode(self._deferred[0].entry)
@@ -339,9 +339,11 @@ class Journal:
     # --- the end of the claim -------------------------------------------------------------------
 
     def defer(self, draft: Draft, fallback: Draft) -> None:
-        """Save an entry to be stored by the claim's final commit, instead of appending it now.
+        """Hold the journal entry ``draft`` in memory, instead of appending it now.
 
-        If that commit is refused, ``fallback`` is appended instead: the same entry, but without starting any children.
+        The worker ends its claim with a commit that releases or ends the workflow's task. ``completion`` adds the entry
+        to that commit. If the node refuses the commit, ``fallback`` is appended instead: the same entry, but without
+        starting any children.
         """
         self._deferred = draft, fallback
 
@@ -357,9 +359,10 @@ class Journal:
         *,
         is_restart: bool = False,
     ) -> Completion:
-        """Add journal entries to the claim's final commit: first the one saved by ``defer``, and then ``entries``.
+        """Add journal entries to ``ending``, the commit that releases or ends the workflow's task.
 
-        With ``is_restart``, the commit also deletes the old journal.
+        If an entry was passed to ``defer``, it comes before ``entries``. With ``is_restart``, the commit also deletes
+        the old journal.
         """
         task = self._task
         parts = Modification() if self._deferred is None else self._parts(self._deferred[0])

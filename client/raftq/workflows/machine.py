@@ -660,15 +660,16 @@ class WorkflowMachine:
           have been undone, only a fork can continue the workflow.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
-        # ``final`` lists the failures that a requeue must not repeat. A child workflow that cannot be resumed is one of
-        # them, because starting it again would repeat its finished steps.
+        # A requeue retries the commands in ``failed``. ``final`` lists those that must not be retried. A child workflow
+        # that cannot be resumed is one of them, because starting it again would repeat its finished steps.
         inserted = [command for command in failed if command.row.child or command.resumes]
         final = [child for child in inserted if child.kind == "workflow" and not child.can_resume]
         # A step whose undo has run must not be repeated either. Its retry would have the same idempotency key, and so
         # would get the old result, which was undone.
         final += [command for command in failed if command.was_undone]
-        # If an undo has failed, allow a requeue, because nothing else can retry the undo. That requeue must still skip
-        # the commands in ``final``, so remove them from the list to retry.
+        # Any command in ``final`` makes ``needs_fork`` true below, which rules out a requeue. But only a requeue can
+        # retry a failed undo. So if an undo has failed, empty ``final`` to allow the requeue. First remove its commands
+        # from ``failed``, so that the requeue does not retry them.
         if undo := next((command for command in failed if command.row.undoes), None):
             failed = [command for command in failed if command not in final]
             final = []
@@ -1271,7 +1272,8 @@ class WorkflowMachine:
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
                 # This step's retry must not start, because the cancellation was sent before the retry was due. So keep
-                # the retry time in the future. Otherwise the step would count as running, and delay the cancellation.
+                # the retry time, ``command.at``, in the future. A step whose retry time has come would count as
+                # running, and delay the cancellation.
                 command.at = max(command.at, self.loop.now_ms + 1)
         # A workflow that has failed becomes cancelled only if it was already dead-lettered, or has run all its undos.
         # In all other cases it stays failed, because a failed undo can be retried only from the dead-letter queue.

@@ -7,7 +7,8 @@ The *machine* is the workflow's state in memory. Each turn of the main loop does
 3. Once the entry is stored, it starts these commands.
 
 If an append fails, the machine has seen events that the journal lacks. So the machine is discarded, and the claim ends.
-If an entry leaves this worker nothing to run, the entry is sent with the claim's final commit.
+If an entry leaves this worker nothing to run, the entry is not appended separately. It is sent with the commit that
+releases or ends the workflow's task.
 """
 
 import asyncio
@@ -411,8 +412,8 @@ class Runner:
         if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
-            # Avoid ending the claim with a large journal entry. The next claim rereads the last entry to check that the
-            # cached workflow state is still valid.
+            # Avoid ending the claim with a large journal entry, which is expensive to read. The next claim rereads the
+            # last entry to check that the cached workflow state is still valid.
             return False
         if len(machine.replies.for_entry()) < len(
             machine.replies.unstored
@@ -421,8 +422,9 @@ class Runner:
         if machine.output and len(machine.output.for_entry()) < len(machine.output):
             return False
         if machine.outcome is not None and machine.outcome.state == "restarted":
-            # A restart begins a new journal, which is named after the end position of this journal. So this entry must
-            # be stored first, separately from the final commit.
+            # A restart begins a new journal, whose name (``Journal.run``) depends on the position at which the old
+            # journal ends. So append the entry for ``fed`` first, separately from the commit that restarts the
+            # workflow.
             return False
         return all(
             (command.kind in CHILD_KINDS and not command.resumes)
@@ -442,7 +444,8 @@ class Runner:
     def _report(self) -> None:
         """Send the workflow's status and progress to the node, if they have changed and a report is due.
 
-        If the claim ends before the first report is due, only its final commit stores them.
+        If the claim ends before the first report is due, they are stored only by the commit that releases or ends the
+        workflow's task.
         """
         if self._loop.time() < self._report_at_s:
             return
@@ -458,7 +461,7 @@ class Runner:
             channel_of(self._context).change_contents(job_header=header)
 
     def _note_progress(self) -> bool:
-        """Return whether ``flow.progress`` has changed. If so, save the new value for the claim's final commit."""
+        """Return whether ``flow.progress`` has changed. If so, give the new value to ``_endings`` to commit later."""
         has_changed = self._machine.progress != self._progress
         if has_changed:
             self._progress = self._endings.progress = self._machine.progress
@@ -716,7 +719,7 @@ class Runner:
         return copies
 
     def _defer(self, now_ms: int, fed: list[wire.Event], message_count: int) -> None:
-        """Build this claim's last journal entry, and save it for the claim's final commit instead of appending it."""
+        """Build this claim's last journal entry, and hold it in memory until the task is released or ended."""
         commands = self._machine.recordable()
         self._refusal = ""
         inserts = self._inserts_of(commands, {})

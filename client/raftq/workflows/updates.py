@@ -47,7 +47,7 @@ class Signal(Generic[V, R]):
     ``Signal[int | None, str]("limit", int | None, reply=str)``.
 
     Raises:
-        TypeError: no value could be decoded as one of the types.
+        TypeError: ``type_`` or ``reply`` is a type that raftq cannot decode.
     """
 
     # fmt: off
@@ -127,8 +127,8 @@ class UpdateRequest(Generic[V, R]):
         """Make the sender's ``update`` return a copy of this value.
 
         Raises:
-            TypeError: the value does not have the type of the reply.
-            ValueError: it has more than 64 KiB as JSON.
+            TypeError: ``value`` does not match the ``reply`` type of the :class:`Signal`.
+            ValueError: ``value`` is larger than 64 KiB as JSON.
             MisuseError: the request is already answered, or the caller is a step.
         """
         try:

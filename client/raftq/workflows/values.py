@@ -79,8 +79,8 @@ def outlines_match(recorded: Any, asked: Any) -> bool:
         )
     if isinstance(recorded, list) and isinstance(asked, list):
         return len(recorded) == len(asked) and all(map(outlines_match, recorded, asked))
-    # One outline may have a list where the other has only "<n items>", because larger arguments are cut off at a lower
-    # depth. So also compare each side with the shortened form of the other.
+    # ``outline`` keeps fewer levels of nesting if the arguments are large. One outline may therefore have a list where
+    # the other has only "<n items>". So also compare each side with the shortened form of the other.
     return bool(
         recorded == asked or _outline(recorded, 0) == asked or recorded == _outline(asked, 0)
     )

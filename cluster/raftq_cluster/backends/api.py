@@ -630,7 +630,8 @@ class Backend(Protocol):
         differs stops itself.
 
         Raises:
-            BackendError: ``unavailable``, or ``outcome_unknown`` if the entry may have been logged; start again.
+            BackendError: the code is ``unavailable``, or ``outcome_unknown`` if the new log entry may have been
+                appended. Start the verification again.
         """
         ...
 
@@ -644,8 +645,9 @@ class Backend(Protocol):
         move between shards); see ``core.snapshots.prefix_copy``.
 
         Raises:
-            BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from
-                the other prefixes, for example because one of its tasks depends on a task outside the prefix.
+            BackendError: the code is ``unavailable`` if the node cannot serve the export now, and ``value_damaged`` if
+                a stored value cannot be read. It is ``change_refused`` if ``prefix`` cannot be separated from the other
+                prefixes, for example because one of its tasks depends on a task outside the prefix.
         """
         ...
 
@@ -657,7 +659,8 @@ class Backend(Protocol):
         again resumes it.
 
         Raises:
-            BackendError: ``import_refused``; ``unavailable``; ``outcome_unknown``.
+            BackendError: the code is ``import_refused`` if the store refuses the import. It can also be ``unavailable``
+                or ``outcome_unknown``.
         """
         ...
 
@@ -665,7 +668,8 @@ class Backend(Protocol):
         """Discard the data of an unfinished import.
 
         Raises:
-            BackendError: ``import_refused`` if no import is unfinished; ``unavailable``; ``outcome_unknown``.
+            BackendError: the code is ``import_refused`` if there is no unfinished import. It can also be
+                ``unavailable`` or ``outcome_unknown``.
         """
         ...
 
@@ -676,6 +680,7 @@ class Backend(Protocol):
         timeout, for lagging followers, running exports and free disk space. Only one purge may run at a time.
 
         Raises:
-            BackendError: ``unavailable``: something remains; the detail says why.
+            BackendError: the purge could not erase all deleted data. The error's ``code`` is ``unavailable``, and its
+                ``detail`` gives the reason.
         """
         ...

@@ -92,7 +92,8 @@ class Recovery:
         """Apply the entries after a snapshot, and return whether that worked. After False, discard ``machine``.
 
         Raises:
-            StartError: the log index that was passed to the constructor is not that of the first entry that raises.
+            StartError: the constructor's ``index`` is wrong. Either no entry makes the state machine raise, or the
+                first entry that does has a different index.
         """
         if self._listener is not None:
             self._listener.restart(machine.index, machine.now_ms)

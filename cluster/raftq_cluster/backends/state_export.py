@@ -43,7 +43,8 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now. Also raised at the end of the export if
             records are missing.
-        BackendError: ``change_refused``: the prefix's data cannot be separated from the rest of the state.
+        BackendError: ``change_refused``: a task ties ``prefix`` to another prefix, so both must stay in the same shard.
+            For example, the task waits for a task of the other prefix.
     """
     refuse_while_importing(machine)
     # The state machine spreads two kinds of work over several log entries: unblocking dependents, and applying new

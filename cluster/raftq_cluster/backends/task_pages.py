@@ -128,8 +128,9 @@ class TaskPages:
         cached = self._cache.get(listing)
         is_bounded = request.filter != NO_FILTER
         if not (cursor.start_index and cached and cached.is_current(machine, cursor.start_index)):
-            # Concurrent searches could keep evicting each other's listings from the cache, and never finish. So if this
-            # request continues a search, rebuild the whole listing now, without the limit ``SEARCH_STEPS``.
+            # A request with a filter is normally limited to ``SEARCH_STEPS`` steps, and the next request continues from
+            # the cached listing. Concurrent searches could keep evicting each other's listings, and never finish. So if
+            # this request continues a search (``cursor.start_index`` is set), rebuild the whole listing now.
             is_bounded = is_bounded and not cursor.start_index
             runs: list[_Run] = []
             cached = _CachedListing(machine, machine.index, runs, _build(machine, listing, runs))

@@ -26,7 +26,7 @@ class ServerTls(WatchedFiles):
     """The TLS context of one node, kept up to date.
 
     Raises:
-        StartError: a file cannot be used.
+        StartError: the certificate, key or CA file cannot be loaded.
     """
 
     what = "certificate"
@@ -46,7 +46,7 @@ def context_of(files: TlsFiles) -> ssl.SSLContext:
     """Create a server TLS context from the files.
 
     Raises:
-        StartError: a file cannot be used; the message names the file's command-line flag.
+        StartError: the certificate, key or CA file cannot be loaded. The message names the file's command-line flag.
     """
     cert, key, ca = files
     _check_pem_file(cert, "--tls-cert", b"-----BEGIN CERTIFICATE-----", "certificate")

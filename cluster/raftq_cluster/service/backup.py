@@ -68,7 +68,7 @@ async def export_file(
     section for ``shard``.
 
     Raises:
-        Refusal: ``unavailable``.
+        Refusal: ``backend.export`` has failed. The refusal has the code of that error, such as ``unavailable``.
     """
     writer = Writer()
     parts = ExportParts()
@@ -155,8 +155,8 @@ class IncomingFile:
         """Read up to the header of the section that belongs to this node's shard.
 
         Raises:
-            Refusal: ``bad_request``: this is not an export file that this version can read; ``import_refused``: it has
-                the data of other shards, or a newer log format.
+            Refusal: ``bad_request`` if the file is not an export file that this version can read; ``import_refused`` if
+                the file was exported from other shards, or has a newer log format than this cluster.
         """
         frame = await self._next_header()
         shard = self._shard
@@ -206,8 +206,8 @@ class IncomingFile:
         """Yield the validated records of each part.
 
         Raises:
-            Refusal: ``bad_request``: the file is damaged or truncated; ``invalid``: a record is
-                invalid; ``store_full``.
+            Refusal: ``bad_request`` if the file is damaged or truncated; ``invalid`` if a record is invalid;
+                ``store_full`` if the node has no room for more data.
         """
         # Continue reading after the footer, so that the reader refuses any bytes that follow it.
         while (frame := await self._read_frame()) is not None:
@@ -269,7 +269,8 @@ async def verified_copy(
             a crash leaves nothing behind.
 
     Raises:
-        Refusal: as :class:`IncomingFile`; ``import_refused``: the digest is wrong; ``store_full``: the copy failed.
+        Refusal: ``import_refused`` if the file's records do not match the digest in its footer; ``store_full`` if the
+            temporary file cannot be created or written. Errors of :class:`IncomingFile` also propagate.
     """
     with _as_store_full():
         file = await asyncio.to_thread(lambda: tempfile.TemporaryFile(dir=folder))  # noqa: SIM115 - closed below

@@ -106,8 +106,8 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
         generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
-        # A read first applies the pending deletions of the queues that it is given. Give it no queues, because deleting
-        # records does not change the statistics.
+        # Before it reads, ``_read`` applies the pending deletions of history records in the queues that match its
+        # second argument. Pass ``()`` to skip that step, because deleting records does not change the statistics.
         rows, coverage = await self._read(generator, ())
         periods = [
             wire.Period(

@@ -409,7 +409,8 @@ class Service:
         :meth:`Watches.next_change` says what ``watch`` means.
 
         Raises:
-            Refusal: ``too_busy``; ``unavailable``: the node is stopping.
+            Refusal: ``too_busy`` if ``tenant`` has used up its quota of waiting requests. ``unavailable`` if the node
+                is stopping.
         """
         if self.shared.is_stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
@@ -560,7 +561,8 @@ class Service:
         To start a comparison, pass 0 as ``entry``. To poll for the result, pass the log index from the first reply.
 
         Raises:
-            Refusal: ``unavailable`` or ``outcome_unknown``.
+            Refusal: ``unavailable`` if the backend cannot serve the request now. ``outcome_unknown`` if the log entry
+                that starts the comparison may or may not have been written.
         """
         return await self._call_backend(self._backend.verify(entry))
 
@@ -595,7 +597,8 @@ class Service:
         """Yield the whole state as a file, in chunks; see :func:`export_file`. If you stop early, close the iterator.
 
         Raises:
-            Refusal: ``too_busy``; ``unavailable``.
+            Refusal: ``too_busy`` if too many other exports are running. ``unavailable`` if the backend cannot serve the
+                request now.
         """
         from raftq_cluster.service.backup import export_file  # noqa: PLC0415 - see import_state
 
@@ -625,8 +628,10 @@ class Service:
         If ``shard`` is set, import only that shard's section of the file; see :meth:`IncomingFile.open`.
 
         Raises:
-            Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
-                ``store_full``; ``unavailable``; ``outcome_unknown``.
+            Refusal: ``bad_request`` or ``invalid`` if the file is damaged or invalid. ``import_refused`` if the store
+                does not accept the file, for example because the store has data and ``replaces`` is not set.
+                ``store_full`` if there is no room for the data. ``unavailable`` if the node cannot serve the request
+                now. ``outcome_unknown`` if the import was interrupted and may be unfinished.
         """
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
         from raftq_cluster.service.backup import IncomingFile, verified_copy  # noqa: PLC0415
@@ -671,7 +676,8 @@ class Service:
         """Delete the data of an unfinished import.
 
         Raises:
-            Refusal: ``import_refused``: there is none; ``unavailable``; ``outcome_unknown``.
+            Refusal: ``import_refused`` if there is no unfinished import. ``unavailable`` if the backend cannot serve
+                the request now. ``outcome_unknown`` if the data may or may not have been deleted.
         """
         await self._call_backend(self._backend.abandon_import())
         return AbandonReply()
@@ -764,7 +770,8 @@ class Service:
         operation = self.storage.with_ceilings(operation, limits)
         # Normally the state machine checks the limits, but even a refused operation takes space in the log. So once
         # less than half of ``min_disk_free_bytes`` is free, check the limits here. The remaining space is needed to
-        # finish the existing tasks.
+        # finish the existing tasks. (``disk_room`` is the free space minus ``min_disk_free_bytes``, so it is negative
+        # by then.)
         if load.disk_room.size_bytes < -self.limits.min_disk_free_bytes // 2 and can_grow(
             operation
         ):

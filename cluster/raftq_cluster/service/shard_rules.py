@@ -186,8 +186,8 @@ def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> Se
     records.sort(key=lambda record: order(record.cursor), reverse=True)
     if len(records) > request.limit:
         cursor = records[request.limit - 1].cursor
-    # Records from different shards can have the same cursor. Keep all records at the page's last cursor, even if that
-    # exceeds the limit, because the next page would skip them.
+    # Records from different shards can have the same cursor. The next page starts after ``cursor``, and would skip any
+    # record with that cursor. So keep all such records on this page, even if that exceeds ``request.limit``.
     records = [record for record in records if order(record.cursor) >= order(cursor)]
     gaps = [gap for reply in replies for gap in reply.gaps]
     attempts = sorted(

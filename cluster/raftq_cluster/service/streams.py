@@ -23,7 +23,8 @@ async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tupl
     Return the log index at which the state was read, and a reply with the stream's events.
 
     Raises:
-        Refusal: ``task_not_found``; ``invalid``: the cursor is beyond the end.
+        Refusal: ``task_not_found`` if the task does not exist, unless ``document.after`` is 0 and recent events show
+            that the task has succeeded. ``invalid`` if the cursor ``document.after`` is beyond the end of the stream.
     """
     request = LogsRequest(id=document.id, stream=document.after, wait_ms=document.wait_ms)
     try:

@@ -160,7 +160,9 @@ class DeploySync:
                 if is_first and not any(functions.values()):
                     warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
                 # Without access to the records, the worker cannot find out which code is the newest. It assumes that
-                # its own code is, and writes its limits once, because otherwise they might never be stored.
+                # its own code is, because otherwise its limits might never be stored. The first time, report that no
+                # settings are stored (``{}``), so that ``_write_settings`` writes them. After that, report them all as
+                # stored, so that they are not written again.
                 current |= {
                     function: {} if is_first else _settings_in_code(function)
                     for function in functions
@@ -340,7 +342,8 @@ async def write_settings(client: AsyncClient, functions: Declared) -> Declared:
     cases cause a warning.
 
     Raises:
-        PermissionDenied: there are limits to store, and the token may not read or change the settings.
+        PermissionDenied: a function declares limits, but the client's access token does not allow reading or changing
+            the queue settings.
     """
     try:
         rows = {row.pattern: row for row in await client.settings()}

@@ -225,7 +225,8 @@ class Arguments(Result):
         argument that a validator refuses is then encoded anyway.
 
         Raises:
-            TypeError: the arguments do not match the signature, or one cannot be encoded and decoded without loss.
+            TypeError: the arguments do not match the signature, or an argument cannot be encoded, or it would be
+                different after decoding.
         """
         self._resolve_late_hints()
         try:
@@ -370,7 +371,7 @@ class ItemArguments(Arguments):
     and each job's result has the type ``B``.
 
     Raises:
-        TypeError: as for ``Arguments``, or the function does not take one list.
+        TypeError: the function does not take a list as its one argument, or workers cannot decode the items' type.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:

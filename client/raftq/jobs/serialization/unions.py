@@ -57,8 +57,8 @@ def check_members(value: object, json: object, meta: ValueMeta, hint: Hint, name
         return
     read = Counter(found)
     for record, field in omitted_fields(value, json):
-        # Leave the defaults of missing fields out of the comparison, because the writer has counted only the class
-        # instances that are in the JSON. If a validator has set the missing field, keep its instances in the count.
+        # ``stored`` counts only the class instances that are in the JSON. This field is not in the JSON, so subtract
+        # the instances in its default value from ``read``. If a validator has set the field, subtract nothing.
         if field not in getattr(record, "model_fields_set", ()):
             read -= Counter(
                 meta_of(getattr(record, field, None), place_of(record, field))["members"]

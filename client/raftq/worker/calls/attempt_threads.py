@@ -36,7 +36,7 @@ class AttemptThreads:
     __slots__ = ("contexts", "futures", "is_interrupted")
 
     def __init__(self) -> None:
-        self.is_interrupted = False  # set by whoever interrupts the attempt
+        self.is_interrupted = False  # set by the code that interrupts the attempt
         self.futures: set[futures.Future[Any]] = set()
         # The ``Context`` of each call that the attempt has queued for a thread pool, keyed by ``id(context)``. None
         # until the first such call.

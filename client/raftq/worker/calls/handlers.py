@@ -158,7 +158,7 @@ class HandlerChannel:
     def change_status(self, fields: Mapping[str, Any]) -> None:
         """Set a workflow's status, given as keyword arguments of ``Task.change``.
 
-        ``LeaseRenewer`` stores the status in the background. The task's final commit does not include it.
+        ``LeaseRenewer`` stores the status in the background. It is not sent with the handler's outcome.
         """
         self.latest_status = fields
         self._wake()

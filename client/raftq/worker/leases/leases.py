@@ -148,7 +148,7 @@ class Lease:
         """
 
         # These fields record the last write of the handler's data, so that nothing is sent twice. ``written`` holds the
-        # value and the job header. Data that the node has refused for good also counts as written.
+        # value and the job header. Data that the node has permanently refused also counts as written.
         self.written = UNCHANGED
         self.written_status: object = None  # the last status that was written or refused
         self.written_at = -math.inf
@@ -669,8 +669,9 @@ class LeaseRenewer:
             task = held.get(lease.task.id)
             if task is None or not lease.follows_changes or self._leases.get(task.id) is not lease:
                 self._mark_lost(lease, "version")
-            # Adopt the task that was read if its version is newer. Also adopt it if the cluster was restored from a
-            # backup. A restore shows as a version below the one that was known before the read.
+            # Replace ``lease.task`` with ``task`` if ``task`` has a newer version. Also replace it if the cluster was
+            # restored from a backup. A restore shows as a version below the one in ``known_versions``, which was
+            # recorded before the read.
             elif task.version > lease.task.version or task.version < known_versions[task.id]:
                 # Leave ``expires_at`` unchanged, because reading a task does not renew its lease.
                 lease.task = task

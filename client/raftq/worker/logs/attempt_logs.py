@@ -1,4 +1,4 @@
-"""Capture the last log lines of each attempt of a job. The attempt's final commit sends them to the job history.
+"""Capture the last log lines of each attempt of a job. They are sent to the job history with the attempt's outcome.
 
 Each line goes to the :class:`AttemptLog` of the current ``contextvars`` context. An attempt closes its log when it
 ends. Otherwise a background task that has inherited the context could later add lines about other jobs.
@@ -43,10 +43,10 @@ class Lines:
         self.pinned: tuple[list[str], int] | None = None
 
     def pin(self) -> None:
-        """Save the lines logged so far, which may explain a failure, so that later lines cannot push them out.
+        """Copy the buffered lines, which may explain a failure, to ``pinned``, where later lines cannot push them out.
 
         Half of ``MAX_LOG_BYTES`` is reserved for these lines. Each call replaces the lines that an earlier call has
-        saved.
+        copied.
         """
         self.pinned = [*self.last], self.count
 

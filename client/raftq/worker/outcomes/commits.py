@@ -216,8 +216,9 @@ class Committer:
         }
 
         async def send() -> None:
-            # Extending the leases has changed the tasks' versions, so put the new versions into the commits. Skip a
-            # task that was cancelled meanwhile, so that the node refuses its commit as outdated.
+            # Extending the leases has changed the tasks' versions, so put the new versions into the commits. If a task
+            # was cancelled meanwhile, leave the old version in its commit. The node then refuses that commit as
+            # outdated.
             versions = {
                 lease.task.id: lease.task.version
                 for lease in was_cancelled

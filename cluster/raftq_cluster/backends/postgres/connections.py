@@ -43,7 +43,8 @@ FAILURES: Final = (OSError, UnicodeEncodeError, psycopg.Error)
 
 # These timeouts end the session of a frozen or disconnected node, to free the session's locks and connection slot. The
 # timeouts must not be set if a pooler shares the session with other clients. So the first statement checks for a
-# pooler. It compares process ids, because a pooler reports a made-up id to its clients.
+# pooler. It compares the server's real process id with ``pid``, the id that the node was told when it connected. The
+# two differ behind a pooler, because a pooler reports a made-up id to its clients.
 _SET_SESSION: Final = """
 DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
     RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';
@@ -122,7 +123,8 @@ async def connect(database: Database) -> Connection:
     """Connect to the writable server with the newest log, whatever the state of its schema.
 
     Raises:
-        StartError: the connection string is invalid, or each server is unreachable, read-only, or refuses.
+        StartError: the connection string is invalid, or no server can be used. A server cannot be used if it is
+            unreachable, is read-only, or refuses the connection.
     """
     return (await newest_host(database, lambda _: asyncio.sleep(0), WAIT_S)).connection
 
@@ -151,7 +153,8 @@ async def newest_host(
         skipped: an address not to try.
 
     Raises:
-        StartError: as :func:`connect`, or from ``check``.
+        StartError: the connection string is invalid, no writable host accepts a connection, or the host with the newest
+            log fails ``check``.
     """
     try:
         addresses = await conninfo_attempts_async(await asyncio.to_thread(_options, database))

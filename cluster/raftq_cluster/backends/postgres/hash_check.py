@@ -37,8 +37,9 @@ class HashCheck:
 
     def compare(self, reports: dict[UUID, Applied]) -> None:
         """Compare the hashes that the running nodes report with our own, and record the results in ``verified``."""
-        # A report can be compared only after this node has applied the same entry. The latest report of a busy node may
-        # always be too new for that, so compare its previous report too.
+        # A report has a node's hash after one log entry. It can be compared only once this node has applied that entry
+        # too. A busy node's latest report may always be ahead of this node, so also compare ``_previous``, the reports
+        # from the last call.
         for session, theirs in (*self._previous.items(), *reports.items()):
             offset = theirs.log_index - self.own[0].log_index
             if 0 <= offset < len(self.own) and self.own[offset].id == theirs.id:

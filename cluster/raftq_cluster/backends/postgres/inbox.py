@@ -31,9 +31,9 @@ MAX_TASKS: Final = 1_000
 MAX_BYTES: Final = 4 * 2**20  # a batch is full once its tasks reach this total size
 # The database stops scanning for a batch after this time, even if it has found no task.
 MAX_SCAN_MS: Final = 100
-# How often the node reads the inbox even if nothing is inserted. These reads keep the node's log queries fast. Log
-# queries also check the inbox for new tasks, by scanning the rows of all transactions (even uncommitted ones) that
-# began since the inbox was last read.
+# How often the node reads the inbox even if nothing is inserted. Queries of the log also check the inbox for new tasks.
+# To do so, they scan the rows of all transactions (even uncommitted ones) that began since the inbox was last read.
+# Reading the inbox regularly keeps that scan short.
 PASS_S: Final = 1.0
 # The interval between sweeps, which are scans of the whole inbox table.
 SWEEP_S: Final = 5.0
@@ -54,9 +54,9 @@ class Cursor(NamedTuple):
     # table, or has already read its first batch.
     seen: str | None = None
     after_key: bytes = b""
-    # The key at which this pass ends. Rows inserted after the pass began are left for the next pass, to keep the order.
-    # For example, row A is committed after the cursor has passed its key, and then row B is inserted. Without an end
-    # key, this pass would read B, and only the next pass would read A.
+    # The key at which this pass ends. Rows inserted after the pass began are left for the next pass, so that rows are
+    # read in order. For example, row A is committed after the cursor has passed its key, and then row B is inserted.
+    # Without ``last_key``, this pass would read B, and the earlier row A would have to wait for the next pass.
     last_key: bytes = _HIGHEST_KEY
     # The ``pg_snapshot`` in which this pass read its first batch. The next pass gets it in the field ``seen``.
     began: str | None = None

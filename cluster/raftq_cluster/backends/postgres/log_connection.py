@@ -160,7 +160,7 @@ class LogConnection:
         """Connect if there is no open connection, and return whether it is new. Call this before the other methods.
 
         Raises:
-            FAILURES, StartError: try again.
+            FAILURES, StartError: the database cannot be used at the moment. The caller should retry.
         """
         if self._connection is not None and not self._connection.is_closed:
             return False
@@ -191,8 +191,8 @@ class LogConnection:
         the inbox table has tasks newer than ``inbox_seen``.
 
         Raises:
-            NotInLogError: the log does not have ``after``.
-            FAILURES, StartError: try again.
+            NotInLogError: the entry that ``after`` identifies is not in the log.
+            FAILURES, StartError: the database cannot be used at the moment. The caller should retry.
         """
         return await self._fetch_log(self._read_sql, after, inbox_seen)
 
@@ -223,9 +223,10 @@ class LogConnection:
         If the database's clock is past ``deadline_ms`` (since 1970), the marker ``OUTAGE`` precedes the new entries.
 
         Raises:
-            NotInLogError: the log does not have ``after``.
+            NotInLogError: the entry that ``after`` identifies is not in the log.
             UnusableLogError: the log has a newer format than this node can read.
-            FAILURES, StartError: the batch may have been appended; call again.
+            FAILURES, StartError: the database call failed, but ``batch`` may still have been appended. The caller
+                should retry.
         """
         self._needs_marker |= self._freezes.pop_freeze()
         if self._needs_marker:

@@ -84,7 +84,7 @@ class Primary:
         method calls :meth:`find`.
 
         Raises:
-            FAILURES, StartError: try again.
+            FAILURES, StartError: the database cannot be used at the moment. The caller should retry.
         """
         while address := self._address:
             try:

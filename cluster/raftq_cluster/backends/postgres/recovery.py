@@ -64,8 +64,10 @@ async def replay(
     If ``validator`` is given, also insert the valid tasks that wait in the table ``inbox`` into the replayed state.
 
     Raises:
-        StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
-        UnusableLogError, FAILURES: see ``snapshots.load``.
+        StartError: a log entry is missing, or has a newer format than this version can read. Also raised if
+            ``recovery`` was created with an index that is not the log's first poison entry.
+        UnusableLogError: the snapshot is damaged, or was written by a newer version.
+        FAILURES: the database cannot be used at the moment.
     """
     schema = primary.database.schema
     while True:

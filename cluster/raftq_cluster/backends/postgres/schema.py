@@ -121,12 +121,13 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
         init: whether to create the schema if it does not exist.
 
     Raises:
-        StartError: the server or the schema cannot be migrated. The message says why.
+        StartError: the schema's name is invalid, the server is too old, or the database's encoding is not UTF8. Also
+            raised if the schema is being restored, or if it does not exist and ``init`` is false.
     """
     check_name(schema)
     await _check_server(connection)
-    # Skip the lock if there is nothing to migrate. Any role can hold an advisory lock, and could otherwise block a
-    # deployment that runs ``pg init`` at each start.
+    # If there is nothing to migrate, return without taking the advisory lock below. Any database role can hold that
+    # lock, so waiting for it could block a deployment that runs ``pg init`` at each start.
     if (version := await version_of(connection, schema)) >= latest_version():
         return version, version
     async with connection.transaction():

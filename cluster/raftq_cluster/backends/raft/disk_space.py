@@ -69,12 +69,13 @@ class DiskSpace:
         self._me = engine.consensus.me
         self._reserve = reserve
         self._segment_bytes = segment_bytes
-        # A follower stops accepting entries when its space for new tasks falls to this value, unless the quorum needs
-        # that follower. A negative value means that part of the reserve may be used.
+        # A follower refuses entries that would take its space for new tasks below this value, unless the cluster cannot
+        # commit without that follower. The space for new tasks excludes ``reserve``, so a negative value means that
+        # part of ``reserve`` may be used.
         self._floor = reserve_bytes(reserve * 3 // 4, segment_bytes) - reserve
         self._growth = GROWTH  # disk bytes used per byte of log
-        # ``_readings`` has each member's latest disk space reading. ``_quorum`` is the reading of the quorum member
-        # with the least space. ``_measured`` is this node's own reading.
+        # ``_readings`` has each member's latest disk space reading. ``_quorum`` is the lowest reading among the members
+        # that are needed to commit (see ``_record``). ``_measured`` is this node's own reading.
         self._readings: dict[str, _Reading] = {}
         self._quorum = self._measured = _Reading(sys.maxsize, 0, "")
         self.measure_at_bytes = 0

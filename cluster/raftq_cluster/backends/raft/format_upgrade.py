@@ -28,8 +28,8 @@ class FormatUpgrade:
         """Return the newest log format that at least one member can read. Check that the cluster may switch to it.
 
         Raises:
-            RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable or cannot read the newest
-                format.
+            RpcError: the log does not use that format yet, and a member is unreachable or cannot read the format. The
+                error code is ``change_refused``.
         """
         max_formats = self._statuses.max_formats()
         newest = max(max_formats.values())

@@ -107,8 +107,8 @@ class GroupCommit:
         # When the previous log entry was appended.
         self._appended_s = 0.0
         self._unanswered = 0  # proposals that are appended and have no response yet
-        # The number of proposals that have just been answered. The next log entry waits for about as many new
-        # proposals, or until the deadline.
+        # The number of proposals that have just been answered. Their clients are expected to send new proposals, so the
+        # next log entry waits for about this many, or until ``_deadline_s``.
         self._answered = 0
         # The number of proposals that were already queued when those answers were sent.
         self._queued_before = 0

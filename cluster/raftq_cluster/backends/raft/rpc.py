@@ -56,8 +56,8 @@ class PeerRpc:
         """Send a request to a member and return the body of its reply.
 
         Raises:
-            RpcError: the member's error; ``unavailable`` if the member cannot be reached, and
-                ``outcome_unknown`` if it did not respond in time.
+            RpcError: the member replied with an error, cannot be reached (code ``unavailable``), or did not reply
+                within ``timeout_s`` (code ``outcome_unknown``).
         """
         self._last_number += 1
         number = self._last_number

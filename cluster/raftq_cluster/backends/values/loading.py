@@ -200,7 +200,7 @@ class ValueLoader:
         an export reads the live state. If the export needs a deleted file, it fails with ``unavailable``.
 
         Raises:
-            BackendError: ``value_damaged``; ``unavailable``.
+            BackendError: a value is damaged (``value_damaged``), or cannot be read right now (``unavailable``).
         """
         with self._reader.held():
             waiting: list[Record] = []

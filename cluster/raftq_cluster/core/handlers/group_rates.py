@@ -45,8 +45,9 @@ def consume(state: State, queue: Queue, group: str) -> None:
     if rate is None:
         return
     key = group_key(queue.name, group)
-    # Right after a rate change, a group with an empty bucket may not be throttled yet, so a claim can get through. Cap
-    # ``empty_at_us`` at the current time, so that the group does not owe a token for such a claim.
+    # Right after a rate change, a group with an empty bucket may not be throttled yet, so a claim can get through.
+    # ``rate.consume`` then returns a future time, which would use up a token that has not been generated yet. To
+    # prevent that, cap ``empty_at_us`` at the current time.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )

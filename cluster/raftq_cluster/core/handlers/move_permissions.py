@@ -87,7 +87,7 @@ def further_permissions(modify: op.Modify, facts: Facts) -> Iterator[tuple[str, 
                 yield row.id, permission, queue
         if row is not None and _rewrites_dead_letter(row, change, facts):
             rewritten.append(row.id)
-    # A task counts as succeeded if it is deleted under the name of the worker that holds it. Any client can send that
+    # A deleted task counts as succeeded if ``modify.claimant`` names the worker that holds it. Any client can send that
     # name, and so fake a success. Therefore require ``change`` if a parent waits for the outcome, or if dependents
     # could read the result.
     for id_, _, _ in modify.deletes:

@@ -26,7 +26,7 @@ class Saveable(Protocol[Saved_co]):
 class CopyOnWrite:
     """Holds old versions of items for one snapshot in progress, whose number is ``epoch``.
 
-    An item is saved here if it changes before the snapshot has read it.
+    If an item changes before the snapshot has read it, a copy of the old version is kept here, in memory.
 
     ``older`` is the ``CopyOnWrite`` of the next older snapshot that is still in progress.
     """
@@ -40,7 +40,7 @@ class CopyOnWrite:
         self._saved: dict[Any, Any] = {}
 
     def save(self, item: Any) -> None:
-        """Save a copy of an item's current version."""
+        """Keep a copy of an item's current version until the snapshot reads it with ``take``."""
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
@@ -48,7 +48,7 @@ class CopyOnWrite:
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
-        # First save a copy for each older snapshot that still needs the item. Once the item's epoch is raised below,
+        # First make a copy for each older snapshot that still needs the item. Once the item's epoch is raised below,
         # all older snapshots assume that they have a copy.
         if self.older is not None:
             save_before_change(self.older, item)
@@ -68,7 +68,7 @@ class CopyOnWrite:
 
 
 def save_before_change(newest: CopyOnWrite | None, item: Saveable[Any]) -> None:
-    """Save a copy of an item for each snapshot in progress that has not read it yet."""
+    """Keep a copy of an item for each snapshot in progress that has not read it yet."""
     epoch = item.epoch
     if newest is None or epoch >= newest.epoch:
         return

@@ -11,7 +11,10 @@ MAX_FREED: Final = 1_000  # items that one log entry frees; this takes half a mi
 def free_in_steps(
     tables: Sequence[MutableMapping[Any, Any]], save: Callable[[Queue], None]
 ) -> Iterator[None]:
-    """Empty the tables, ``MAX_FREED`` items per step. Each queue is passed to ``save`` before it is cleared."""
+    """Empty the tables, ``MAX_FREED`` items per step.
+
+    Each queue is passed to ``save`` before it is cleared, so that a snapshot in progress can keep a copy of it.
+    """
     for table in tables:
         while table:
             for _ in range(min(MAX_FREED, len(table))):

@@ -171,7 +171,7 @@ class DocStore:
     )
 
     def __init__(self) -> None:
-        # Saves the old versions of changed sets for the newest snapshot in progress. None if there is no snapshot.
+        # Holds the old versions of changed sets for the newest snapshot in progress. None if there is no snapshot.
         self.copies: CopyOnWrite | None = None
         self.namespaces = ByName[Namespace]()
         self._empty = 0  # number of sets without docs

@@ -90,7 +90,7 @@ class Block:
     __slots__ = ("epoch", "records")
 
     def __init__(self, epoch: int) -> None:
-        # Snapshots are numbered. Those with a number above ``epoch`` have not saved this block yet, so the block must
+        # Snapshots are numbered. Those with a number above ``epoch`` have not read this block yet, so the block must
         # be copied for them before it changes. See ``copy_on_write``.
         self.epoch = epoch
         self.records: dict[str, IdempotencyRecord] = {}
@@ -114,7 +114,7 @@ class IdempotencyTable:
     )
 
     def __init__(self, copies: CopyOnWrite | None = None) -> None:
-        # Saves the old versions of changed blocks for the newest snapshot in progress. None if there is no snapshot.
+        # Holds the old versions of changed blocks for the newest snapshot in progress. None if there is no snapshot.
         self.copies = copies
         self._block_of: dict[str, Block] = {}
         # The blocks, oldest first. A plain dict would be slow to find its first item after many deletions at the front.

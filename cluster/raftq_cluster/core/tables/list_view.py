@@ -1,7 +1,7 @@
 """Read a list as it was at one moment, a few members at a time, while the list keeps changing.
 
 Copying a list of a million tasks would take a tenth of a second, because Python updates each task's reference count. A
-view copies nothing at first. Instead, the list's owner reports each position before it changes, and the view saves the
+view copies nothing at first. Instead, the list's owner reports each position before it changes, and the view keeps the
 old member. The owner refers to its views weakly, so that a view needs no closing if its snapshot is abandoned.
 
 A view can also mark the tail of the list, from the position ``mark_at`` on, with None before and after it. With
@@ -45,7 +45,7 @@ class ListView(Generic[T]):
             yield None
 
     def keep(self, position: int) -> None:
-        """Save the item at ``position``, so that the view still yields it after the list has replaced or removed it."""
+        """Keep the item at ``position``, so that the view still yields it after the list has replaced or removed it."""
         if self._read_count <= position < self._size and position not in self._kept:
             self._kept[position] = self._items[position]
 
@@ -72,7 +72,7 @@ def view_of(
 def save_positions(
     views: "tuple[ref[ListView[T]], ...]", first: int, second: int
 ) -> "tuple[ref[ListView[T]], ...]":
-    """Let each view save the members at two positions that are about to change. Return the views still in use."""
+    """Let each view keep the members at two positions that are about to change. Return the views still in use."""
     alive = []
     for reference in views:
         view = reference()

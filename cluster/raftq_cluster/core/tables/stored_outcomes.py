@@ -148,7 +148,7 @@ def unpack_outcome(kind: int, fields: Fields) -> Outcome:
     """Rebuild an outcome from the result of :func:`pack_outcome`. Its rows have no values.
 
     Raises:
-        KeyError, IndexError, TypeError, ValueError: the kind or the fields are malformed.
+        KeyError, IndexError, TypeError, ValueError: ``kind`` is not in ``OUTCOMES``, or ``fields`` is malformed.
     """
     type_, shapes = OUTCOMES[kind]
     if kind == REFUSED:

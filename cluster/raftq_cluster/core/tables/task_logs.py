@@ -13,7 +13,7 @@ All nodes have the same chunks, but each node decides which of them are on disk.
 chunk, and cannot split one. A chunk is freed only when all of its records have been trimmed.
 
 Only the functions in ``transitions/owned_logs`` may change these objects, because those functions also update the byte
-counts and save copies for a running snapshot.
+counts and copy the old logs for any snapshot in progress.
 """
 
 from bisect import bisect_right

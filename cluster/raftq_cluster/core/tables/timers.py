@@ -88,7 +88,7 @@ class Timers:
         """Remove and yield up to ``limit`` tasks that are due at ``now_ms``, in arrival order.
 
         Tasks beyond the limit stay due. A task leaves its queue's waiting list only after the ``yield``. This lets the
-        caller first save the queue's old contents for a snapshot in progress.
+        caller first copy the queue's old contents for a snapshot in progress.
 
         The caller must follow three rules:
 

@@ -82,8 +82,9 @@ class Client:
         """Return the whole body, once it is this client's turn to decode it. See ``AdmissionControl.new_body``.
 
         Raises:
-            Refusal: ``too_large``, ``too_busy``, ``request_timeout``, ``unsupported_media_type``
-                (a content encoding).
+            Refusal: ``too_large`` if the body exceeds the size limit, ``too_busy`` if the quota of request memory is
+                used up, ``request_timeout`` if the body arrives too slowly, or ``unsupported_media_type`` if the
+                request has a ``Content-Encoding`` other than ``identity``.
         """
         request = self._request
         buffer = self._new_body(may_be_large=may_be_large)
@@ -129,7 +130,7 @@ def parse_authorization(authorization: str) -> str:
     """Return the token in the value of an ``Authorization`` header; "" if the value is empty.
 
     Raises:
-        Refusal: ``unauthenticated``: the header has another scheme.
+        Refusal: ``unauthenticated`` if the header's scheme is not ``Bearer``.
     """
     scheme, _, secret = authorization.strip().partition(" ")
     if scheme and scheme.lower() != SCHEME.lower():
@@ -141,7 +142,7 @@ def check_fetch_site(request: web.BaseRequest) -> None:
     """Refuse a request whose ``Sec-Fetch-Site`` header says that another site has caused it.
 
     Raises:
-        Refusal: ``forbidden``.
+        Refusal: ``forbidden`` if the header is ``cross-site`` or ``same-site``.
     """
     if request.headers.get("Sec-Fetch-Site") in _OTHER_SITES:
         raise Refusal("forbidden", "another site may not use this node, which has no tokens")

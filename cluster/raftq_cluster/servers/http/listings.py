@@ -23,7 +23,7 @@ async def send_listing(
     """Send a listing of the state at the given log index. If ``is_stale`` is set, a header marks it as stale.
 
     Raises:
-        Refusal: ``too_busy``: too many responses have not been read yet.
+        Refusal: ``too_busy`` if ``reply`` does not fit into the memory quota for responses that have not been read yet.
         ConnectionResetError: the client did not read a chunk within the idle timeout.
     """
     headers = STALE if is_stale else {}

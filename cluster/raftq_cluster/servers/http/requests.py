@@ -33,7 +33,7 @@ def require_json(request: web.BaseRequest) -> None:
     An HTML form cannot send that type, so this check also blocks forms on other websites (CSRF).
 
     Raises:
-        Refusal: ``unsupported_media_type``.
+        Refusal: ``unsupported_media_type`` if the header is missing, or names another media type or charset.
     """
     content_type = request.headers.get("Content-Type", "")
     if content_type == MEDIA_TYPE:
@@ -53,7 +53,8 @@ def read_document(body: bytes, type_: type[T]) -> T:
     """Decode a body into a document.
 
     Raises:
-        Refusal: ``bad_request`` (the body is malformed), ``invalid`` (a field is wrong).
+        Refusal: ``bad_request`` if the body cannot be parsed, ``invalid`` if a field is invalid, or ``too_large`` if a
+            field exceeds a limit.
     """
     try:
         return decode(body, with_raw_values(type_))
@@ -70,7 +71,8 @@ def read_query(
     fields that come from the URL's path. A query parameter can be repeated only if its field is a list.
 
     Raises:
-        Refusal: ``bad_request`` (not UTF-8), ``invalid`` (unknown parameter, or a bad value).
+        Refusal: ``bad_request`` if the query is not percent-encoded UTF-8, or ``invalid`` if a parameter is unknown, is
+            wrongly repeated, or has an invalid value.
     """
     values: dict[str, Any] = dict(fixed)
     for name, value in query_parameters(raw_query):
@@ -93,7 +95,7 @@ def read_flags(raw_query: str, known: Container[str]) -> frozenset[str]:
     """Return the boolean parameters that are true: ``?paused`` or ``?paused=true``, but not ``?paused=false``.
 
     Raises:
-        Refusal: ``invalid``: an unknown parameter, or a value that is not a boolean.
+        Refusal: ``invalid`` if a parameter is not in ``known``, or if its value is not a boolean.
     """
     parameters = dict(query_parameters(raw_query))
     for name, value in parameters.items():
@@ -108,7 +110,8 @@ def query_parameters(raw_query: str) -> list[tuple[str, str]]:
     """Return the decoded parameters of a query string, in order.
 
     Raises:
-        Refusal: ``bad_request`` (not UTF-8), ``too_large``.
+        Refusal: ``bad_request`` if the query is not percent-encoded UTF-8, or ``too_large`` if it has more than
+            ``MAX_PARAMETERS`` parameters.
     """
     if not raw_query:
         return []
@@ -157,7 +160,8 @@ def take_key_header(request: web.BaseRequest, document: Any) -> None:
     """Fill a document's idempotency key from the header, if there is one.
 
     Raises:
-        Refusal: ``invalid``: the key is empty, repeated, or differs from the document's key; ``too_large``.
+        Refusal: ``invalid`` if the header is empty or repeated, has a character that is not allowed, or differs from a
+            key that the document already has. The code is ``too_large`` if the key is too long.
     """
     keys = request.headers.getall(KEY_HEADER, None)
     if keys is None:

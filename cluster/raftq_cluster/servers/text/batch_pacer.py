@@ -33,8 +33,9 @@ class BatchPacer:
 
         # ``record_batch`` sets ``was_long`` and ``max_batch``.
         self.was_long = False  # whether starting the last batch took more than LONG_BATCH_S
-        # How many requests the next batch may have. It is 0 if a single request exceeds ``LONG_BATCH_S``. Requests then
-        # start one at a time, taking turns with other clients' slow requests.
+        # How many requests the next batch may have. It is 0 if the requests of the last batch took more than
+        # ``LONG_BATCH_S`` each, on average. Requests then start one at a time, taking turns with other clients' slow
+        # requests.
         self.max_batch = MAX_BATCH_REQUESTS
 
         # ``throttle`` and ``end_throttle`` set the next three fields.

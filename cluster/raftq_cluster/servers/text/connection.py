@@ -232,8 +232,9 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
-        # There is no need to call ``_may_start`` here, because the connection reads no input while that is False. The
-        # exception is that reading continues while a large request is in flight, so check ``_large_bytes``.
+        # The connection normally reads input only while ``_may_start()`` is True, so there is no need to call it here.
+        # But the connection also reads while a large request is in flight. ``_large_bytes`` is then nonzero, and the
+        # new requests must go to ``_pending``.
         can_start = self._rate_limit is None and not (self._pending or self._large_bytes)
         if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)

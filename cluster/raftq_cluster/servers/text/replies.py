@@ -21,7 +21,7 @@ from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import OperationVerb
 
 Renderer: TypeAlias = Callable[[bytes, Any, int, Outcome], bytes]
-"""``(rid, extra, log index, outcome) -> reply``, where ``extra`` is data saved from the request. Never raises."""
+"""``(rid, extra, log index, outcome) -> reply``. ``extra`` is request data, such as the queue name. Never raises."""
 
 LINE_END: Final = b"\n"
 # ``acked`` replies to TaskQ's Go client end with a space, because that client reads the task id up to a space.

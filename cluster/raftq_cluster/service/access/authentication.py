@@ -93,7 +93,8 @@ class Authenticator:
         """Return the service with the permissions of a token. If clients need no token, any secret is accepted.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the token's issuer has not responded yet.
+            Refusal: ``unauthenticated`` if ``secret`` is not a valid token; ``unavailable`` if the token's issuer has
+                not responded yet.
         """
         if self._tokens is None:
             return TokenSession(self.service, "", 0)
@@ -130,8 +131,8 @@ class Authenticator:
         """Get a token from the identity provider for a person who signs in on the dashboard from ``address``.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not respond; ``not_found`` if this
-                node does not use tokens.
+            Refusal: ``unauthenticated`` if the sign-in is refused; ``unavailable`` if the provider does not respond;
+                ``not_found`` if this node does not use tokens.
         """
         if self._tokens is None:
             raise Refusal("not_found", "clients of this node need no token")
@@ -183,7 +184,7 @@ def require_metrics_access(service: ServiceApi) -> None:
     """Refuse a client that may not see the metrics, which cover the whole node.
 
     Raises:
-        Refusal: ``forbidden``.
+        Refusal: ``forbidden`` unless the client's token has ``read`` or ``admin`` on all queues.
     """
     if isinstance(service, AuthorizedService):
         service.require_metrics_access()

@@ -64,8 +64,9 @@ from raftq_cluster.service.waiters import NO_TASKS
 WAIT_MS: Final = 30_000
 # If the policy agent refuses a set of permissions, the node asks about each permission in a separate query. To bound
 # the number of queries, a set larger than this is denied as a whole. The effect on reads is:
-# - A listing fails.
-# - A read of tasks by id uses only the token's own permissions. An error would reveal that hidden tasks exist.
+# - A listing of queues or namespaces fails with ``forbidden``.
+# - A read of tasks by id returns only the tasks that the token's own permissions allow. It does not fail, because an
+#   error would reveal that hidden tasks exist.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -217,7 +218,8 @@ class PolicyService(AuthorizedService):
         or none.
 
         Raises:
-            Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
+            Refusal: ``unavailable`` if the agent or the leader does not respond; ``forbidden`` if a listing of queues
+                or namespaces lacks more than ``MAX_SEPARATE_CHECKS`` permissions, and the agent refuses that set.
         """
         self.check_token()
         requirements = set[Requirement]()
@@ -242,9 +244,11 @@ class PolicyService(AuthorizedService):
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted: list[Grant] = []
-        # Ask the agent for missing permissions in up to two rounds: first for the required ones, then for those that
-        # the request only might need (``further``). The second round leaves out the required permissions, so that it
-        # cannot grant what the first has refused.
+        # Ask the agent for missing permissions in up to two rounds: first for ``requirements``, which the requests
+        # need, and then for ``possible``, which they only might need.
+        # The two sets can overlap, and the agent's answer can depend on which permissions are asked for together. So a
+        # permission that was refused in the first round could be granted if the second round asked for it again. That
+        # is why ``further`` leaves out everything in ``requirements``.
         further = _missing(possible, [*self._grants, *_grants_of(requirements)])
         for missing in filter(None, (_missing(requirements, self._grants), further)):
             granted += await self._granted_permissions(claimant, missing, is_listing=is_listing)

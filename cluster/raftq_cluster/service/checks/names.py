@@ -25,7 +25,8 @@ def check_queue(name: str, field: str = "queue") -> None:
     """Validate a queue name. ``field`` is its location in the request, for the error.
 
     Raises:
-        Refusal: ``invalid``, naming the field; ``too_large``, naming the limit.
+        Refusal: ``invalid`` if the name is empty, or contains a space or an unprintable character; ``too_large`` if the
+            name is too long. Both errors name ``field``, and ``too_large`` also names the limit.
     """
     _check(name, "a queue's name", field, MAX_QUEUE_BYTES, "max_queue_name_bytes")
 

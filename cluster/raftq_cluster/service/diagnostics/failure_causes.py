@@ -64,7 +64,8 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     """Return the log index and the explanation of the error that a request names.
 
     Raises:
-        Refusal: ``task_not_found``, or an error of ``service.read``.
+        Refusal: ``task_not_found`` if no task of ``request.queue`` has failed with this error. Errors of
+            ``service.read`` also propagate.
     """
     question = OneFailure(
         request.queue, request.error or "", retried=request.retried, group=request.group or ""

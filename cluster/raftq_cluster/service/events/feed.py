@@ -191,7 +191,7 @@ class EventFeed:
         While the future is pending, it counts against ``tenant``'s share of the limit on waiting readers.
 
         Raises:
-            Refusal: ``too_busy``.
+            Refusal: ``too_busy`` if ``tenant`` has used up its share of that limit.
         """
         refused = self._readers_limit.acquire(tenant)
         if refused is not None:

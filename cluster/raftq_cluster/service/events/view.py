@@ -157,8 +157,9 @@ class EventView:
         keeps only the latest ``rates.MAX_SECONDS`` of them, so there are few.
 
         Raises:
-            Refusal: ``events_gone`` if the request's cursor is too old or lies beyond the log; ``too_busy``;
-                ``unavailable`` if the request would have to wait for new events during an outage.
+            Refusal: ``events_gone`` if the request's cursor is too old or lies beyond the log; ``too_busy`` if the
+                client's tenant has too many waiting readers; ``unavailable`` if the request would have to wait for new
+                events during an outage.
         """
         event_filter = filter_of(request)
         cursor = self.start_cursor(request.after)

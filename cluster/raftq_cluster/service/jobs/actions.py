@@ -290,8 +290,9 @@ class _Action(ABC):
             elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
                 conflicts.append(step.name)
             elif reply.code == "dependency":
-                # This is the expected failure of ``rules.probe``, which is sent for a task that needs no change. If the
-                # client has retried its request, the failure may be the stored outcome of the original request.
+                # This failure comes from ``rules.probe``, a modification that always fails and is sent for a task that
+                # needs no change. If ``step.plan.modification`` is set, no probe was sent this time. In that case the
+                # client has retried its request, and ``reply`` is the stored outcome of the original request's probe.
                 nothing = rules.unchanged(id_, "has changed since this request was first sent")
                 self._results[step.name] = (nothing if step.plan.modification else step.plan).result
             elif reply.code in _TASK_ERRORS:
@@ -482,8 +483,8 @@ class _Cancel(_Action):
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
             return task.modified > before
-        # The cutoff time does not protect the children of a workflow that is being cancelled. The workflow may have
-        # started more children while the operator was confirming the command, and they must be cancelled too.
+        # If a task's parent workflow is being cancelled, select the task even if it is newer than ``before``. The
+        # workflow may have started more children while the operator was confirming the command.
         return task.created > before and task.parent not in self._ancestry.cancelling
 
     async def _apply_page(self, tasks: Sequence[wire.Task], before: int) -> None:

@@ -26,7 +26,7 @@ def completions_as_changes(document: wire.ModifyRequest) -> wire.ModifyRequest:
     """Return a copy of the request in which the ``completions`` are converted and appended to ``changes``.
 
     Raises:
-        Refusal: ``invalid``.
+        Refusal: ``invalid`` if a completion has both ``result`` and ``error``, or has ``error_code`` without ``error``.
     """
     changes = [
         _change_of(completion, f"completions[{position}]")

@@ -26,8 +26,8 @@ from raftq_cluster.service.refusals import over_limit, refusal_of, refusal_of_do
 
 T = TypeVar("T")
 
-# Where a request can hold large data. The first tuple names the fields. The second names the request's lists whose
-# items can also have those fields.
+# ``_VALUE_FIELDS`` names the fields that can hold large data. ``_PART_LISTS`` names the lists in a request whose items
+# can have those fields.
 _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
@@ -60,7 +60,8 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T]) -> T:
     """Decode a large request.
 
     Raises:
-        Refusal: ``bad_request``, ``invalid``; ``too_large``: the request is too large even without its values.
+        Refusal: ``bad_request`` if ``body`` cannot be parsed. ``invalid`` if a field is invalid. ``too_large`` if a
+            field exceeds its limit, or if the request exceeds ``max_envelope_bytes`` even without its values.
     """
     run = partial(_decode, body, type_, service.limits.max_envelope_bytes)
     return await service.quotas.thread_scheduler.run(service.tenant, run)

@@ -48,7 +48,8 @@ async def compute(
     If the data exceeds ``QUICK_BYTES``, the function runs in a thread, so it must have no side effects.
 
     Raises:
-        Refusal: as :func:`holding`.
+        Refusal: ``too_busy`` if ``size_bytes`` exceeds ``CHUNK_BYTES`` and the client has used up its quota for unread
+            responses; see :func:`holding`.
     """
     if size_bytes <= QUICK_BYTES:
         return function()

@@ -40,7 +40,7 @@ def log_parts_of(document: wire.ModifyRequest, limits: Limits) -> op.More:
     These are journal entries (``appends``), truncations (``trims``), signals (``posts``) and output (``emits``).
 
     Raises:
-        Refusal: ``invalid`` or ``too_large``.
+        Refusal: ``invalid`` if a field of the request is invalid, or ``too_large`` if a field exceeds its size limit.
     """
     appends = []
     for position, append in enumerate(document.appends):

@@ -35,7 +35,8 @@ CLAIMANT: Final = "raftq-scheduler"
 # milliseconds.
 _SLICE_SIZE: Final = 10
 # Under sustained load, the scheduler rests after each batch for as long as the batch took, to leave CPU time to
-# clients. The rest is capped at this time, because a longer batch has mostly waited for the leader or the database.
+# clients. It rests for at most ``_MAX_BATCH_S``, because a batch that takes longer has mostly waited for the leader or
+# the database.
 _MAX_BATCH_S: Final = 1.0
 # How long the scheduler may work at full speed before it starts to rest between batches. This allows for bursts, such
 # as the many schedules that are due on the hour.

@@ -151,8 +151,8 @@ class StoredSchedule(
             return self.next_ms(now_ms)
         if _times_of(self) == _times_of(stored):
             # The timing is unchanged, but ``stored.due`` may be too late if it was computed while the clock was wrongly
-            # set ahead. So recompute the next run, and take the earlier of the two times. Such a clock can also leave a
-            # previous run that lies in the future. Ignore that run.
+            # set ahead. So recompute the next run, and take the earlier of the two times. For the same reason,
+            # ``stored.previous_due`` may lie in the future. In that case, ignore it by passing -1.
             previous_ms = stored.previous_due or -1
             next_ms = self.next_ms(now_ms, previous_ms if previous_ms <= now_ms else -1)
             return min(stored.due, next_ms or stored.due)

@@ -127,8 +127,8 @@ class _Sender:
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
         self._digest = self.event.digest()
-        # Used to detect that the signal has left the workflow's inbox. This is the inbox's end position when it was
-        # first read after the signal was sent. Once the inbox's start reaches this position, the signal has left.
+        # The value of ``inbox.end`` at the first read of the workflow's inbox after the signal was sent. If the signal
+        # entered the inbox, it lies before this position. So it has left once ``inbox.start`` reaches this position.
         self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:

@@ -136,8 +136,8 @@ class Elections:
         if core.leader:  # the election is decided
             return False
         term, until_s = self._vote_wait
-        # The deadline is set when ``send_queued`` sends this node's vote or vote requests. If they are still in
-        # ``unsent``, there is no deadline yet, but the election is in progress.
+        # ``send_queued`` sets the deadline ``until_s`` when it sends this node's vote or vote requests. If they are
+        # still in ``unsent``, there is no deadline yet, but the election is in progress.
         return bool(self.unsent) or (term == core.term and self._monotonic() < until_s)
 
     def _begin_election(self, term: int, *, is_forced: bool) -> None:

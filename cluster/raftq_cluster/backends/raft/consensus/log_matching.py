@@ -68,8 +68,8 @@ def _check_committed(log: MemoryLog, index: int, append: AppendEntries) -> None:
     """
     offset = index - append.prev_index
     term = append.rows[offset - 1][0] if offset else append.prev_term
-    # If the entry was compacted, its term is unknown. But terms never decrease, so the term cannot exceed
-    # ``base_term``, the term of the last compacted entry.
+    # If this node has compacted the entry, it no longer knows the entry's term. But terms never decrease, so the
+    # leader's ``term`` is certainly different if it exceeds ``base_term``, the term of the last compacted entry.
     if term > log.base_term if index < log.base_index else term != log.term_at(index):
         raise LostCommitsError(
             f"the leader of term {append.term} lacks entry {index}, which this node has committed"

@@ -179,7 +179,7 @@ _begin_leadership: Final = getattr(SyncObj, OVERRIDES["on_become_leader"])
 for _our_name, _library_name in OVERRIDES.items():
     setattr(PatchedSyncObj, _library_name, getattr(PatchedSyncObj, _our_name))
 # Install our property under PySyncObj's private name for the commit index. A property takes precedence over an instance
-# attribute, so the library's assignments have no effect.
+# attribute, so the library's assignments go to our setter, which ignores them.
 setattr(PatchedSyncObj, FIELDS["commit_index"], PatchedSyncObj.commit_index)
 
 

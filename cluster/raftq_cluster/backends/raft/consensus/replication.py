@@ -146,8 +146,8 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        # Right after a snapshot was delivered, ``match`` still points into the compacted part of the log. Use ``next``
-        # for such a follower.
+        # A follower normally needs the entries after ``match``. But right after it has received a snapshot, ``match``
+        # still points into the compacted part of the log. Use ``next`` for such a follower.
         needed = [
             progress.match + 1 if progress.match >= base else progress.next
             for progress in live

@@ -147,8 +147,8 @@ class ClusterAdmin:
             is_joining=is_joining,
         )
         await self._membership.add(learner, response.reads)
-        # Wait until the local member list includes the new node, because the notice below carries that list. If the
-        # wait times out, the new node refuses the notice.
+        # Wait until the local member list includes the new node, because the ``AdmitNotice`` below carries that list.
+        # If the wait times out, the new node does not find itself in the list, and so refuses the notice.
         await self._wait_until_listed(learner.id)
         engine = self._engine
         notice = AdmitNotice(

@@ -70,8 +70,9 @@ def read_survivor(
     Without ``recovery``, ``listener`` gets the events of the entries.
 
     Raises:
-        StartError: the directory is in use, damaged, or not that of a member, or its log has an unexpected poison
-            entry.
+        StartError: the directory is in use, is damaged, or does not belong to a cluster member. Without ``recovery``,
+            this is also raised if the log has a poison entry (an entry on which the state machine raises). With
+            ``recovery``, it is raised if the index given to ``Recovery`` is not that of the first poison entry.
     """
     try:
         with ExitStack() as opened:

@@ -573,8 +573,8 @@ class Compactor:
         # Frequent snapshots would leave the log too short for a briefly offline member to catch up, so keep more
         # entries. Followers do this too, because they may become the leader.
         if is_frequent:
-            # A follower that cannot catch up from the log must fetch all values on disk again. If these are large, keep
-            # as much log as the size trigger alone would let accumulate.
+            # A follower that cannot catch up from the log needs a snapshot, along with all task values in value files
+            # (``stored_bytes``). So allow the log to keep that many bytes too, within the two limits below.
             for_stored = min(stored_bytes, limits.min_bytes_between, self._bytes_lagging())
             bytes_kept = max(limits.bytes_kept, for_stored)
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN, bytes_kept=bytes_kept)

@@ -66,7 +66,8 @@ class Purger:
         wal = self._store.wal
         inventory = self._store.inventory
         # Wait for enough disk space before starting a new log segment. The purge must still have room for a snapshot
-        # afterwards, because the old segments can be deleted only after a snapshot.
+        # afterwards, because the old segments can be deleted only after a snapshot. ``_room_bytes`` is negative when
+        # the node is using its disk reserve. The purge may start if at most ``_segment_bytes`` of the reserve is used.
         await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
             segment = wal.begin_segment()

@@ -53,7 +53,7 @@ def recover(
     """Load the newest snapshot. Blocks; may run in another thread.
 
     Raises:
-        StartError: the snapshot or a config entry cannot be read, or a log has lost its snapshot.
+        StartError: the snapshot or a config entry cannot be read, or the log has entries but there is no snapshot.
         StorageError: the disk has failed, or bytes on it are damaged.
     """
     reader = store.snapshots.latest()

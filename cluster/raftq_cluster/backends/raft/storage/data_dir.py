@@ -94,12 +94,12 @@ class DataDir:
 
         Raises:
             LockedError: another running node uses it.
-            WrongOwnerError: it has files but is not a data directory.
-            UnsupportedFormatError: it has another format.
+            WrongOwnerError: it has unknown files and no identity file, so it is not a data directory.
+            UnsupportedFormatError: the identity file has a format version other than ``FORMAT``.
             DivergedError: its node stopped because its state differed from that of the other members.
             RolledBackDirError: other members found that it is an older copy of itself, such as a restored backup.
             CorruptError: the identity is damaged.
-            StorageFailedError: the operating system refuses.
+            StorageFailedError: a file operation has failed.
         """
         # Check the contents before locking, so that no lock file is left in a directory that is not raftq's.
         _check_names(files, path)

@@ -121,7 +121,7 @@ class Files(Protocol):
         """Take an exclusive lock on the file, creating the file if necessary.
 
         Raises:
-            LockedError: someone else holds it.
+            LockedError: the file is already locked.
         """
         ...
 

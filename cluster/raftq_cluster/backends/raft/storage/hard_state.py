@@ -77,7 +77,8 @@ class HardStateFile:
         durable".
 
         Raises:
-            CorruptError: a slot has no intact copy, and it may have held the last vote.
+            CorruptError: one of the file's two slots is unreadable, because both copies of the state in it are damaged.
+                Writes alternate between the slots, so the unreadable slot may have held the latest vote.
         """
         file = files.open(directory / HARD_STATE_NAME)
         slots = [_read_slot(file, slot, identity) for slot in range(_SLOTS)]
@@ -92,7 +93,7 @@ class HardStateFile:
         The node must not act on the change until ``Store.durable_number`` has reached that number.
 
         Raises:
-            ValueError: the term decreases, or the name is longer than ``MAX_NAME_BYTES``.
+            ValueError: ``term`` is below the current term, or ``voted_for`` is longer than ``MAX_NAME_BYTES``.
         """
         if term < self.term or len((voted_for or "").encode()) > MAX_NAME_BYTES:
             raise ValueError(f"no vote for {voted_for!r} in term {term} after term {self.term}")

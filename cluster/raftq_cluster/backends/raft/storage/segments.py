@@ -261,7 +261,8 @@ class SegmentWriter:
         """Write what is buffered, with one ``pwrite``.
 
         Raises:
-            StorageFullError: the records stay buffered, and ``add`` raises until a later ``flush`` succeeds.
+            StorageFullError: the disk is full. The records stay buffered, and ``add`` raises until a later ``flush``
+                succeeds.
             StorageFailedError: the disk has failed, now or before.
         """
         if isinstance(self._write_error, StorageFailedError):

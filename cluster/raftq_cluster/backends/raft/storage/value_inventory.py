@@ -70,8 +70,8 @@ class ValueInventory:
         self._added_at: dict[int, int] = {}
         # File number -> the value of ``_clock`` when the file was found to be unused.
         self._garbage_since: dict[int, int] = {}
-        # The holds that readers have taken, each as a start and an end value of ``_clock``. A hold prevents the
-        # deletion of every file that was in use between the two.
+        # One item for each active ``take_hold``: start time -> end time, by ``_clock``. A file that was in use at any
+        # time in that range is not deleted. The end equals the start, or is ``sys.maxsize`` with ``includes_future``.
         self._holds: dict[int, int] = {}
 
     def add(self, number: int, size: int) -> None:

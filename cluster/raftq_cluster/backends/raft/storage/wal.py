@@ -56,8 +56,8 @@ from raftq_cluster.backends.raft.storage.wal_recovery import (
 class PagingLimits(NamedTuple):
     """How much of the log stays in memory."""
 
-    # Entries below this size always stay in memory, because storing their disk location instead would save nothing.
-    # Must be at least 1.
+    # Entries below this size always stay in memory, because a reference to their disk location would take as much
+    # memory as the data. The size must be at least 1.
     min_entry_bytes: int = 256
     # When the entries in memory exceed this size, applied entries are evicted, oldest first.
     applied_bytes: int = 2 << 20
@@ -100,7 +100,8 @@ class WriteAheadLog:
         """The store-wide sequence number of the last change to the log; 0 if unchanged since it was opened."""
         # The numbers of the segments that are no longer needed and await deletion, ascending.
         self._obsolete_segments: list[int] = []
-        # The write number of each entry after ``durable_index``. ``end_sync`` uses them to find the synced entries.
+        # The write number of each entry after ``durable_index``, in log order. When a sync completes, ``end_sync``
+        # removes the numbers that the sync has covered, and advances ``durable_index`` past their entries.
         self._unsynced_numbers: list[int] = []
         self.durable_index = self.memory.last_index
         """All entries up to this index are on disk, either in a log segment or as part of a snapshot."""

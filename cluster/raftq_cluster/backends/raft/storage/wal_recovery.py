@@ -49,8 +49,8 @@ class SegmentScan(NamedTuple):
     damage: Damage
     # The intact MARK (sync position) records that lie beyond the damage at ``end``.
     stray: list[Record]
-    # To save memory, some entries' bodies were dropped. This maps each such entry's ``Record.end`` to its disk
-    # location.
+    # Large entries have an empty body in ``records``, to use less memory. This maps the ``Record.end`` of each such
+    # entry to the entry's location on disk.
     paged: dict[int, Paged]
 
 

@@ -86,7 +86,7 @@ class PeerCallbacks(Protocol):
         accepted, no more frames of an older one are delivered.
 
         Raises:
-            PeerError: close the connection.
+            PeerError: the frame is rejected. The network then closes the connection.
         """
         ...
 
@@ -110,7 +110,7 @@ class PeerCallbacks(Protocol):
         """Handle a request from a node that need not be a member; see ``Network.ask``.
 
         Raises:
-            PeerError: close the connection.
+            PeerError: the request is rejected. The network then closes the connection.
         """
         ...
 

@@ -39,8 +39,8 @@ MAX_PENDING_HANDSHAKES: Final = 64
 # A member counts as running until it has been silent for this long (it normally sends every second). Until then, a
 # connection under its id from another address is refused.
 RUNNING_S: Final = 2.5
-# Each reason for closing a connection is logged once per REFUSAL_LOG_S, and at most MAX_LOGGED_REFUSALS different
-# reasons in that time. Otherwise unauthenticated peers could flood the log.
+# For each peer, each reason for closing a connection is logged once per REFUSAL_LOG_S. At most MAX_LOGGED_REFUSALS such
+# messages are logged in that time, for all peers together. Otherwise unauthenticated peers could flood the log.
 MAX_LOGGED_REFUSALS: Final = 1_000
 REFUSAL_LOG_S: Final = 3_600.0
 MAX_REFUSAL_CHARACTERS: Final = 300

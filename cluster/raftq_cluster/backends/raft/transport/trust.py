@@ -46,7 +46,8 @@ class Trust(NamedTuple):
             knows_secret: whether the peer has shown that it knows the cluster secret.
 
         Raises:
-            PeerError: the peer must not be trusted.
+            PeerError: TLS is in use, and the certificate does not belong to ``node_id``. Also raised if the cluster
+                secret is required, and the peer has not shown that it knows the secret.
         """
         if self.uses_tls:
             _check_certificate(node_id, certificate)
