@@ -326,7 +326,7 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
     """Refuse a listing that is too large. Return the size of its values in bytes.
 
     Raises:
-        Refusal: ``too_large`` if that size exceeds ``limits.max_listing_bytes``.
+        Refusal: ``too_large`` if that size exceeds ``limits.max_listing_bytes``. The error names that limit.
     """
     size_bytes = 0
     for row in rows:

@@ -218,8 +218,9 @@ class PolicyService(AuthorizedService):
         or none.
 
         Raises:
-            Refusal: ``unavailable`` if the agent or the leader does not respond; ``forbidden`` if a listing of queues
-                or namespaces lacks more than ``MAX_SEPARATE_CHECKS`` permissions, and the agent refuses that set.
+            Refusal: ``unavailable`` if the agent or the leader does not respond; ``forbidden`` if the token lacks more
+                than ``MAX_SEPARATE_CHECKS`` permissions for a listing of queues or namespaces, and the agent refuses
+                that set.
         """
         self.check_token()
         requirements = set[Requirement]()

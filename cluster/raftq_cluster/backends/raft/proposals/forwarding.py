@@ -148,8 +148,8 @@ class ProposalForwarding:
         if not leader:
             return
         term = consensus.term
-        # After a reconnect, first resend the proposals that may have been lost. Otherwise the leader
-        # would treat the lost proposals as duplicates, because it would already have seen a higher proposal number.
+        # After a reconnect, resend the proposals that may have been lost before sending new ones. The leader treats
+        # any proposal numbered below the highest that it has seen as a duplicate.
         if leader in self._reconnected:
             self._reconnected.discard(leader)
             if not self._forward(leader, term, self._local_proposals.sent_in(term)):

@@ -574,7 +574,7 @@ class Compactor:
         # entries. Followers do this too, because they may become the leader.
         if is_frequent:
             # A follower that cannot catch up from the log needs a snapshot, along with all task values in value files
-            # (``stored_bytes``). So allow the log to keep that many bytes too, within the two limits below.
+            # (``stored_bytes``). So raise ``bytes_kept`` to the size of those values, within the two limits below.
             for_stored = min(stored_bytes, limits.min_bytes_between, self._bytes_lagging())
             bytes_kept = max(limits.bytes_kept, for_stored)
             limits = limits._replace(entries_kept=MAX_ENTRIES_BETWEEN, bytes_kept=bytes_kept)
