@@ -134,7 +134,7 @@ class JobConfig:
             return False
 
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
-        """Return whether a job is not retried after this error. ``attempt`` is the number of earlier failures."""
+        """Return whether this error makes a job fail permanently. ``attempt`` is the number of earlier failures."""
         return 0 < self.attempts <= attempt + 1 or not self.is_retryable(error)
 
 

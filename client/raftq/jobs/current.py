@@ -20,8 +20,8 @@ from raftq.model.tasks import Modification, Task
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# The maximum size of a job's progress as JSON. A node whose store is full lets a task grow by only 400 bytes, so this
-# limit ensures that the progress can still be stored on such a node.
+# The maximum size of a job's progress as JSON. The progress is stored in the job's task. When the cluster's storage is
+# full, a task may grow by only 400 bytes. This limit is lower, so that the progress can still be stored then.
 MAX_PROGRESS_BYTES: Final = 300
 
 
@@ -118,7 +118,8 @@ class CurrentJob(MigrationHints):
             TypeError: the chunk is not JSON-serializable.
             ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
             Reject: the output of this run exceeds 16 MiB. Each chunk counts as the size of its JSON plus 33 bytes.
-            Snooze: the store is full, or the worker has lost the job.
+            Snooze: earlier output was refused, because the cluster's storage is full or the worker has lost the job's
+                lease. This exception ends the attempt without counting a failure.
         """
         self._state.emit(chunk)
 

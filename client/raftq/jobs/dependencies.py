@@ -26,7 +26,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 # A job that is passed as an argument is encoded as a dict. This key of that dict holds the job's queue.
 QUEUE: Final = "queue"
-# If a job is claimed before the jobs among its arguments have ended, it is tried again after this delay.
+# A job can take other jobs as arguments. If it is claimed before they have ended, it is tried again after this delay.
 RECHECK_DELAY: Final = "10s"
 
 Results: TypeAlias = Mapping[str, Mapping[str, Any]]

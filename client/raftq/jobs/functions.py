@@ -81,7 +81,8 @@ R = TypeVar("R")
 T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
-# The maximum number of jobs that one job can wait for. A request can name 1,000 tasks, and the job itself is one.
+# The maximum number of jobs that one job can wait for. The enqueue request names each of them and the new job itself,
+# and a request can name at most 1,000 tasks.
 MAX_AFTER: Final = 999
 # A running job remembers the ids of the jobs that it enqueues, so that ``check_may_wait`` can refuse to wait for them.
 # It remembers at most this many ids, to bound its memory.

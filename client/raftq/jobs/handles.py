@@ -634,8 +634,9 @@ def _cancelled_text(task: Task) -> str:
 def check_may_wait(job: Job[Any], *, is_decided: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A running job may still read the result of ``job`` if ``job`` has already ended (``is_decided``). But it may not
-    read the result of a job that it has enqueued in this run. Otherwise timing would decide whether that read succeeds.
+    A running job may still read the result of ``job`` if ``job`` has already ended (``is_decided``). The exception is a
+    ``job`` that the caller has enqueued in this run. That read is always refused, because otherwise its success would
+    depend on how quickly ``job`` happens to end.
 
     Raises:
         Reject: the caller is a job that may not wait for ``job``.

@@ -17,8 +17,8 @@ from raftq.worker.exceptions import IncompatibleCode, NoCompatibleCode, Reject
 # A job whose arguments match no worker's code is dead-lettered after this long, unless its function has
 # ``attempts=0``. Any deploy should be over by then.
 MAX_INCOMPATIBLE_MS: Final = 3_600_000
-# The bounds of the delay before an incompatible job is tried again. Within these bounds, the delay equals the time for
-# which the job has been incompatible, so it doubles with each try.
+# A job is incompatible if its arguments do not match the worker's code. These are the bounds of the delay before it is
+# tried again. Within them, the delay equals the time since the first mismatch, so it doubles with each try.
 INCOMPATIBLE_PAUSE_MS: Final = 1_000
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 

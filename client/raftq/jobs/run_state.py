@@ -32,8 +32,9 @@ from raftq.worker.calls.handlers import Context, HandlerFunction, channel_of
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.outcomes.completions import with_lists
 
-# One request finishes a job and also carries the job's follow-ups and other changes. These additions must leave room
-# for the rest of the request: one operation for the job's own task, and ``_OWN_BYTES`` for the other fields.
+# The request that finishes a job also enqueues its follow-up jobs and makes its other changes. A request is limited in
+# operations (``MAX_PARTS``) and in bytes. So these additions must leave room for the rest of the request: one operation
+# for the job's own task, and ``_OWN_BYTES`` for the other fields.
 MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
 _OWN_BYTES: Final = 4096
 

@@ -20,8 +20,9 @@ from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 
 WAIT_S: Final = 20  # how long one request waits for an event
 RETRY: Final = Backoff(0.1, 2.0)  # the backoff between reads during an outage
-# Positions in a stream are below this number. A cursor can have a 16-bit hash of the job's id in the bits above the
-# position. With 36 bits for the position, the cursor still fits the 53 bits of a JavaScript integer.
+# Positions in a stream are below this number. A reader resumes from a cursor: an integer that holds a position, and may
+# hold a 16-bit hash of the job's id in its higher bits. With 36 bits for the position, the cursor still fits the 53
+# bits of a JavaScript integer.
 _POSITIONS: Final = 2**36
 
 

@@ -42,9 +42,9 @@ from raftq.worker.outcomes.error_text import frames_of
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.shared_state import Limit
 
-# When the supervisor kills a worker for a timeout, it blames the task that matches the id and claim count in the call's
-# ``Limit``. A call with several tasks uses this impossible claim count, so that no single task is blamed. Each of its
-# tasks counts a crash instead.
+# When the supervisor process kills a worker for a timeout, it blames the task whose id and claim count are in the
+# call's timeout record (``Limit``). A call with several tasks records this impossible claim count, so that no task
+# matches. The kill then counts as a worker crash for each task of the call.
 _NO_CLAIM: Final = -1
 _NAMED_JOBS: Final = 10  # the maximum number of ids in a log record's ``raftq_job_id``
 
@@ -241,7 +241,7 @@ class BatchCall:
             delay_ms = round(backoff.longest_s(task.attempt) * 1_000)
             due_ms = self._services.client.clock.time_ms() + delay_ms
             # Tasks that fail at about the same time should be retried in one batch. So add no random jitter, and round
-            # the due time down to a multiple of ``step_ms``.
+            # the time of the retry (``due_ms``) down to a multiple of ``step_ms``.
             step_ms = int(delay_ms * backoff.jitter / 2)
             delay_ms -= due_ms % max(1, step_ms) + (step_ms if is_early else 0)
         return replace(change, queue=None, delay_ms=delay_ms, result=UNSET, reason_code="")

@@ -26,10 +26,10 @@ from typing import Final
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.slots import Slots
 
-# How long a suspect initially waits for the worker's other tasks to end. The limit doubles each time it is reached.
+# A suspect (a task that may crash its worker) must run alone, so it waits for the worker's other tasks to end. This is
+# the initial time limit for that wait. The limit doubles after each wait that times out.
 MAX_WAIT_S: Final = 60.0
-# A suspect (a task that may crash its worker) must run alone. If the worker cannot arrange that, it releases the task
-# with this delay.
+# If the worker cannot run a suspect alone, it gives the task back to its queue with this delay.
 RETRY_DELAY_MS: Final = 10_000
 
 _log = logging.getLogger("raftq.worker")
@@ -71,7 +71,7 @@ class Isolation:
             await self._slots.wait_for_change()
 
     async def _wait_until_alone(self, suspect: TaskRun) -> bool:
-        """Wait until the worker's other runs have ended, or until the suspect's task is lost or cancelled.
+        """Wait until the worker's other runs have ended, or until ``suspect`` loses its lease or is cancelled.
 
         Return True in both cases, and False on a timeout.
         """

@@ -5,7 +5,7 @@ Giving up would discard finished work, which would then have to be repeated. If 
 renewal fails, and the worker cancels the code that is retrying.
 
 The modules ``leases`` and ``commits`` follow the same rule in loops of their own, because they also split batches and
-handle a full store. The module ``claims`` retries claim requests in the same way.
+handle the case that the cluster's storage is full. The module ``claims`` retries claim requests in the same way.
 """
 
 import logging

@@ -9,9 +9,9 @@ from raftq.worker.calls.handlers import HandlerFunction
 from raftq.worker.logs.attempt_logs import Lines
 from raftq.worker.outcomes.retry_policy import RetryPolicy
 
-# A failed batch is split in half to find the bad task. Each successful call allows this many splits, and further
-# failures count as an outage. A few splits are enough: with a single bad task, one half of each split succeeds, which
-# allows more splits.
+# A failed batch is split in half to find the task that makes it fail. Each successful handler call allows this many
+# splits. Once they are used up, the worker assumes an outage, in which any batch would fail. A few splits are enough:
+# with a single bad task, one half of each split succeeds, which allows more splits.
 FAILURES_PER_SUCCESS: Final = 3
 # A probe is one task of a failed batch that is retried alone, to test whether there really is an outage. This many
 # probes are allowed without a pause between them.
@@ -52,7 +52,7 @@ class CallHistory:
     def add_probe(self, now_ms: int) -> bool:
         """Return whether to retry one task of a failed batch alone, and if so, count that probe.
 
-        The probe tests whether there is an outage: if only a few bad tasks cause the failures, it probably succeeds.
+        A probe fails during an outage. But if only a few bad tasks cause the failures, the probe probably succeeds.
         """
         if self._probes >= FIRST_PROBES and 0 <= now_ms - self._probed_ms < PROBE_INTERVAL_MS:
             return False

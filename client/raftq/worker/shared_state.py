@@ -34,7 +34,8 @@ from raftq.transport.credentials import Credentials
 # The number of rows in each of the two shared tables: running functions, and claims. This allows about four per task at
 # the maximum concurrency of 1,000. If a table is full, the supervisor does not see further functions or claims.
 MAX_ROWS: Final = 4_096
-# A function's row: its monotonic deadline (0 if the row is free), whether it runs in a thread, and its ``Limit``.
+# A function's row holds its monotonic deadline (0 if the row is free), whether it runs in a thread, and its task and
+# timeout (a ``Limit``).
 _ROW: Final = struct.Struct("d?247p")
 # A claim's row, with the fields of ``Claim``. In a free row, the task id is empty.
 _CLAIM_ROW: Final = struct.Struct("?65pqqq")

@@ -84,7 +84,7 @@ class Slots:
         return self._concurrency - len(busy)
 
     def are_all_started(self) -> bool:
-        """Return whether no run waits for a slot."""
+        """Return whether the queue of runs that wait for a slot is empty."""
         return not self._not_started
 
     def release_unstarted(self) -> None:

@@ -31,7 +31,7 @@ from raftq.worker.exceptions import Reject, Snooze
 
 BATCH_INTERVAL_S: Final = 0.05
 MAX_BATCH_CHUNKS: Final = 500
-# A batch takes chunks until it reaches this size, so its last chunk can take it over the limit.
+# Chunks are added to a batch until it has at least this size. So the last chunk can make the batch larger than this.
 MAX_BATCH_BYTES: Final = 256 * 1024
 # How long a batch is retried while the cluster's store is full. After this time, the job or workflow is snoozed: the
 # attempt ends, but does not count as a failure.
@@ -63,7 +63,8 @@ class Output:
 
         Raises:
             Reject: the attempt's output exceeds the stream's size limit. Chunks that are still queued count too.
-            Snooze: the store is full, or the worker has lost the task.
+            Snooze: earlier output was refused, because the cluster's storage is full or the worker has lost the task's
+                lease. This exception ends the attempt without counting a failure.
             MisuseError: the attempt has ended.
         """
         if self.error is not None:

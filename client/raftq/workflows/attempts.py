@@ -66,7 +66,7 @@ class StepCall(NamedTuple):
     check_arguments: Callable[[], None] | None
 
     def is_final(self, error: BaseException | None, failures: int) -> bool:
-        """Return whether the step is not retried after this error, given the number of earlier failures."""
+        """Return whether this error ends the step's retries. ``failures`` is the number of earlier failures."""
         if isinstance(error, Snooze):
             return False
         return isinstance(error, MisuseError) or self.config.is_final(error, failures)
@@ -292,8 +292,8 @@ class Attempt:
 
     def _emit(self, chunk: object) -> None:
         if self.is_workflow_cancelled and not self._has_undo:
-            # Stop the step by raising a snooze. The workflow's cancellation waits for running steps, but not for
-            # snoozed ones, so it can then proceed.
+            # Raise ``Snooze``, which ends this attempt and postpones the step. The workflow's cancellation can then
+            # proceed, because it waits for running steps but not for postponed ones.
             raise Snooze(CANCELLED_PAUSE)
         self._output.emit(encode_chunk(chunk))
 

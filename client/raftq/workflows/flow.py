@@ -131,7 +131,8 @@ class BaseFlow:
     ) -> Self:
         """Return a copy of the flow whose steps have these options, added to any earlier ones.
 
-        ``undo`` and ``name`` also apply to ``child``, ``map`` and ``enqueue``. Any other use raises ``TypeError``.
+        ``undo`` and ``name`` also apply to ``child``, ``map`` and ``enqueue``. A method such as ``child`` or ``sleep``
+        raises ``TypeError`` if the copy has an option that does not apply to that method.
 
         Args:
             attempts: how many times a step can fail before the workflow gets its exception; 0 means no limit.

@@ -31,16 +31,18 @@ from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.streams import StreamWriter
 
-# A journal entry takes no more events once their total size exceeds this limit. The last event can overshoot the limit
-# by a value of the maximum size. The entry still fits, because a node accepts entries up to the maximum value size plus
-# 1 MiB.
+# A journal entry takes no more events once their total size exceeds this limit. The last event may contain a value of
+# the maximum size, so the entry can exceed the limit by that much. The entry still fits, because a node accepts entries
+# up to the maximum value size plus 1 MiB.
 MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024
-# How long an append is retried while the store is full. Then the worker releases the workflow.
+# How long an append is retried while the cluster's storage is full. Then the worker releases the workflow's task.
 FULL_STORE_WAIT_S: Final = 10.0
-# How long a workflow pauses if a full store has refused its entry. The steps whose results were lost then run again.
+# How long a workflow pauses if the cluster has no room for its journal entry. The step results in that entry are lost,
+# so those steps run again after the pause.
 FULL_STORE_PAUSE: Final = "1m"
 NO_ROOM: Final = "the store had no room for the result of"
-# The ``NO_ROOM`` message lists at most this many steps, because a full store accepts only a short error message.
+# The ``NO_ROOM`` message lists at most this many steps. The message is stored as the task's error, and a cluster whose
+# storage is full accepts only a short error.
 MAX_NAMED_RESULTS: Final = 10
 
 _log = logging.getLogger("raftq.worker")
@@ -134,8 +136,11 @@ class Bookmark(NamedTuple):
 class Journal:
     """Reads and writes the journal and the inbox of one workflow during one claim.
 
-    Its methods raise ``Snooze`` if the claim cannot go on: the task is lost or deleted, its journal is not the one that
-    this worker has replayed, or the store is full.
+    The methods raise ``Snooze``, which makes the worker release the task instead of failing it, in these cases:
+
+    - The worker has lost its lease on the task, or the task was deleted.
+    - The stored journal differs from the journal that this worker has replayed.
+    - The cluster's storage is full.
     """
 
     def __init__(
@@ -253,7 +258,7 @@ class Journal:
     async def append(self, draft: Draft) -> None:
         """Atomically store a journal entry, delete the inbox messages that it consumes, and insert its child tasks.
 
-        If the store is full, the request is retried for a while, unless it inserts children.
+        If the cluster's storage is full, the request is retried for ``FULL_STORE_WAIT_S``, unless it inserts children.
 
         Raises:
             RaftqError: the node has refused the request.
@@ -286,8 +291,9 @@ class Journal:
     async def _store(self, draft: Draft, parts: Modification) -> Exception | None:
         """Commit a journal entry together with the task's new progress report, if any. Return the error, or None.
 
-        If the store has no room for the progress, the entry is committed alone. But an entry that replies to a client's
-        update request fails instead, because the client must be able to read the progress as soon as it has the reply.
+        If the cluster has no room for the progress, the entry is committed alone. But an entry that replies to a
+        client's update request fails instead, because the client must be able to read the progress as soon as it has
+        the reply.
         """
         error: Exception | None = None
 
@@ -330,8 +336,8 @@ class Journal:
     def _pause_for(self, error: Overloaded) -> Snooze:
         text = "task %s of %s is released for %s, and then repeats what it could not store: %s"
         _log.warning(text, self._task.id, self._task.queue, FULL_STORE_PAUSE, error)
-        # Tell the next claim which step attempts to record as failed, by naming them in the task's error. The store has
-        # refused their results, which exist only in memory and are lost with this claim.
+        # Tell the next claim which step attempts to record as failed, by naming them in the task's error. The cluster
+        # had no room for their results, which exist only in this worker's memory and are lost when this claim ends.
         if names := list(self.unstored_attempts.values())[:MAX_NAMED_RESULTS]:
             return ResultsRefused(f"{NO_ROOM} {', '.join(names)}", FULL_STORE_PAUSE)
         return Snooze(FULL_STORE_PAUSE)
@@ -385,7 +391,7 @@ class Journal:
             is_cancelled = bool(ending.modification.changes[0].cancel)
             has_results = any(isinstance(event, wire.Done) for event in draft.entry.events)
             if isinstance(error, Overloaded) and is_cancelled and not has_results:
-                # The store is full. Retry the cancellation without its journal entry, which would need space.
+                # The cluster's storage is full. Retry the cancellation without its journal entry, which needs space.
                 return self.completion(ending)
             if isinstance(error, DependencyError) and ending.kind != "released":
                 # The node refuses to end a workflow if a signal has arrived since the worker last read the inbox. A

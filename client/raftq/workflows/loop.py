@@ -24,7 +24,8 @@ from weakref import WeakKeyDictionary
 from raftq.errors import MisuseError
 from raftq.wire.journal.entries import ASYNCIO_TIMEOUT
 
-# The maximum number of callbacks after one event. More means that the workflow function loops without waiting.
+# The maximum number of callbacks that the loop runs after one journal event. At this limit the loop raises
+# ``MisuseError``, because the workflow function seems to loop without waiting for a step, a timer or a signal.
 MAX_CALLBACKS: Final = 1_000_000
 # Timers are capped at this Unix time, because some libraries schedule a timer for infinity.
 MAX_TIME_S: Final = 1e11
@@ -99,7 +100,7 @@ class _Ordered(asyncio.Future[Any]):
 
 
 class OrderedFuture(_Ordered):
-    """A future of a workflow's body. Its hash is its serial number, which is the same in each replay.
+    """A future that a workflow function uses. Its hash is its serial number, which is the same in each replay.
 
     ``is_optional`` marks the future of a timeout, which a new release of the workflow may add or remove. Timeouts are
     numbered separately, so that such a change does not shift the numbers of the other futures.

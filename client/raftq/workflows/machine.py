@@ -575,7 +575,7 @@ class WorkflowMachine:
     def _open(self, command: Command, row: Row) -> None:
         """Number a command that the journal has just recorded, and move it from ``pending`` to ``open``.
 
-        A timer gets the due time from the journal, even if the current code asks for another time.
+        A timer fires at the time that the journal has recorded, even if the current code asks for another time.
         """
         self.command_count += 1
         del self.pending[command]

@@ -17,7 +17,8 @@ from raftq.wire.journal.entries import JournalEntry
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.machine import WorkflowMachine
 
-# The maximum number of patch combinations to try in a replay. Five patches have 2**5 combinations.
+# The maximum number of patch combinations to try in a replay. Each patch is either on or off, so this is enough for all
+# 2**5 combinations of five patches.
 MAX_ATTEMPTS: Final = 32
 
 

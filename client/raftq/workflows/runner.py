@@ -57,11 +57,12 @@ from raftq.workflows.replay_cache import Cached, ReplayCache
 from raftq.workflows.values import to_raw
 
 POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
-# How long a workflow's body may block the event loop before the supervisor kills the worker. If the workflow's timeout
-# is shorter, that timeout applies instead.
+# How long a workflow function may block the event loop before the supervisor kills the worker. If the workflow's
+# timeout is shorter, that timeout applies instead.
 MAX_BODY_S: Final = 60.0
-# A step fails once the workflow's lease has expired this many times while the step ran. The limit is below
-# ``MAX_EXPIRED_LEASES``, so that the workflow can still run its undo steps before the node dead-letters it.
+# A step fails once the workflow's lease has expired this many times while the step ran. By default, the node
+# dead-letters a workflow after ``MAX_EXPIRED_LEASES`` expired leases. This limit is lower, so that the workflow can run
+# its undo steps first.
 MAX_CRASHES: Final = 5
 # When a journal reaches its entry or size limit, the workflow function is cancelled, and the workflow fails. The
 # journal must still record the cancellation and the undos, so it may grow to this multiple of the limits.
@@ -244,7 +245,8 @@ class Runner:
             alarm.cancel()
         for attempt in self._attempts.values():
             attempt.stop()
-        # Wait until the stopped attempts have ended, so that the worker does not reuse their slot too early.
+        # Wait until the stopped attempts have ended. Otherwise the worker could start another task in this workflow's
+        # concurrency slot while they still run.
         while self._attempts:
             self._wakeup.clear()
             await self._wakeup.wait()
@@ -383,7 +385,7 @@ class Runner:
         if not self._journal.has_stream:
             steps = [step for step in steps if step in writer.steps_with_output]
         error = await writer.discard(steps) if steps else None
-        # Ignore the error during a cancellation, which must succeed even if the store is full.
+        # Ignore the error during a cancellation, which must succeed even if the cluster's storage is full.
         if error is not None and not self._machine.is_cancel_requested:
             raise error
 
@@ -624,8 +626,8 @@ class Runner:
         """
         max_children = MAX_ENTRY_COMMANDS
         self._refusal = ""
-        # The children whose keys are held by other tasks. Each maps to a change that frees its key, or to None if
-        # the key cannot be freed.
+        # The children whose task keys are already in use by other tasks. Each child maps to a change that frees its
+        # key, or to None if the key cannot be freed.
         conflicts: dict[Command, Change | None] = {}
         while True:
             commands = _limited(self._commands_to_record(fed), max_children)
@@ -898,8 +900,9 @@ class Runner:
     def _end_attempt(self, output: Output, event: Any) -> None:
         """Queue ``event``, the outcome of a step's attempt, for the next journal entry.
 
-        There is one exception: the node may have refused the step's streamed output, because the store is full or this
-        worker has lost the lease. Then discard the event, and make the main loop release the workflow's task.
+        There is one exception: the node may have refused the step's streamed output, because the cluster's storage is
+        full or this worker has lost the lease. Then discard the event, and make the main loop release the workflow's
+        task.
         """
         self._end_command(event)
         if isinstance(event, wire.Retry) and not event.error:
@@ -922,7 +925,8 @@ class Runner:
 
     def _ring(self, command: Command) -> None:
         if command.number in self._machine.open:
-            # Make ``_now_ms`` return at least the command's due time, because a test's clock may stand still.
+            # The timer or delayed step was waiting until ``command.at``. Make ``_now_ms`` return at least that time,
+            # because a test's clock may stand still.
             self._min_now_ms = max(self._min_now_ms, command.at)
             self._wakeup.set()
 

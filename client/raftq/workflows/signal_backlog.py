@@ -24,7 +24,8 @@ MAX_UNCONSUMED_BYTES: Final = 8 * 2**20
 # Signals with a given name are refused if two conditions hold: the unread signals with that name have reached this
 # size, and all unread signals together have reached ``MAX_UNREAD_BYTES``.
 MAX_BYTES_PER_NAME: Final = wire.MAX_UNREAD_BYTES // 4
-# Once the unread signals reach this total size, the workflow accepts only names that its body has tried to receive.
+# Once the unread signals reach this total size, a new signal is accepted only if the workflow function has tried to
+# receive a signal with that name.
 MAX_BYTES_OF_ANY_NAMES: Final = 2 * wire.MAX_UNREAD_BYTES
 
 

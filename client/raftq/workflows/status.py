@@ -21,7 +21,9 @@ from raftq.workflows.signal_types import describe_types
 RESTART_WAIT_MS: Final = 10_000
 _MAX_STEPS: Final = 10  # the maximum number of step names in a status
 _MAX_NAME_CHARS: Final = 200  # the maximum length of each step name
-_MAX_DROPPED: Final = 3  # the maximum number of dropped or postponed signal names in a status
+# A signal that the workflow cannot decode is either dropped or postponed. A status lists at most this many signal names
+# for each of the two cases.
+_MAX_DROPPED: Final = 3
 
 
 def failing_steps(machine: WorkflowMachine) -> list[Command]:

@@ -23,7 +23,8 @@ from raftq.workflows.values import to_raw
 V = TypeVar("V")
 R = TypeVar("R")
 
-MAX_REASON_CHARS: Final = 1_000  # the maximum length of the reason for a rejection
+# The maximum length of the reason that a workflow gives when it rejects an update.
+MAX_REASON_CHARS: Final = 1_000
 
 
 class SignalTypes(NamedTuple):
@@ -197,14 +198,15 @@ class Replies:
         return reply
 
     def is_closed(self, number: str) -> bool:
-        """Return whether the workflow has received this update, and can no longer answer it."""
+        """Return whether the workflow has received this update, and has since answered or abandoned it."""
         return number in self.updates and number not in self._open
 
     def abandon(self, reason: str, *, only_unreferenced: bool = False) -> None:
         """Mark the updates that still wait for an answer as "unanswered".
 
-        With ``only_unreferenced``, mark only the updates whose request object has been freed. The time at which an
-        object is freed can differ in a replay. That is harmless, because the workflow function cannot observe the mark.
+        With ``only_unreferenced``, mark only the updates whose request object has been freed. The workflow function
+        needs that object to answer. The time at which an object is freed can differ in a replay. That is harmless,
+        because the workflow function cannot observe the mark.
         """
         for number, request in list(self._open.items()):
             if not only_unreferenced or request() is None:

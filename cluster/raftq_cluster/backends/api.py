@@ -88,8 +88,8 @@ class ReadResult:
 # --- status -----------------------------------------------------------------------------------
 
 
-# This much bookkeeping overhead does not count against the memory limit, so that the first few queues do not use up a
-# small limit.
+# Bookkeeping data, such as queue objects and indexes, counts against the memory limit only beyond this size. Otherwise
+# the first few queues could use up a small limit.
 UNCOUNTED_BYTES: Final = 64 << 10
 
 

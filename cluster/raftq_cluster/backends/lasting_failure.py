@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-# A failure causes a warning after this long. A failover takes less time, so it causes no such warning.
+# Work that keeps failing for this long causes a warning. A failover takes less time, so it causes no such warning.
 LASTING_S: Final = 5.0
 # A failure is forgotten this long after the last failed try. Every loop retries sooner than this, so a failure stays
 # reported for as long as its loop keeps failing.

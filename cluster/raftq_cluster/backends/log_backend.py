@@ -129,7 +129,7 @@ class LogBackend(ABC):
         return [claim for _, claim in taken], on_outcomes
 
     def _submit_tick(self) -> None:
-        """Submit an operation that does nothing (a tick), so that another log entry processes more of the due tasks."""
+        """Submit an empty operation (a tick), whose log entry continues the work that the last entry left undone."""
         self._is_tick_scheduled = False
         self.submit([Tick()], discard_outcomes)
 
@@ -147,8 +147,8 @@ class LogBackend(ABC):
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Run a query.
 
-        Due tasks become ready only when a log entry is applied. So if tasks are due, first log an empty operation (a
-        tick). A ``stale`` read skips that step.
+        The state machine handles timed work, such as the end of a task's delay or lease, only when it applies a log
+        entry. So if such work is due, first log an empty operation (a tick). A ``stale`` read skips that step.
         """
         if not stale and self._machine.has_work_due(self._clock()):
             await self._tick()

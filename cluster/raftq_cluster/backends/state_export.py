@@ -37,8 +37,8 @@ class _Counts(NamedTuple):
 def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Record], None, None]:
     """Yield the records of the current state, in short lists. Close the generator if you stop early.
 
-    If ``prefix`` is given, yield only the records under that name prefix, to move them to another shard. The prefix
-    must already be closed to clients (see ``core/handlers/fencing``).
+    If ``prefix`` is given, yield only the records under that name prefix, to move them to another shard. This shard
+    must already refuse client requests for the prefix (see ``core/handlers/fencing``).
 
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now. Also raised at the end of the export if

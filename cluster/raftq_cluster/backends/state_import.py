@@ -28,7 +28,7 @@ from raftq_cluster.core.snapshots.snapshot import Record
 # The most parts of an import that may wait to be applied. They can all end up in one log entry, which blocks the node
 # while it is applied, so the limit is low. Four parts take up to about 20 ms.
 MAX_IN_FLIGHT: Final = 4
-RETRY_TIMEOUT_S: Final = 30.0  # how long a step is retried; enough for several elections
+RETRY_TIMEOUT_S: Final = 30.0  # how long one operation is retried; enough for several elections
 _RETRY_DELAY_S: Final = 0.05
 SLICE_RECORDS: Final = 200  # records hashed per event loop iteration: 1 to 2 ms of work
 _RETRYABLE_CODES: Final = frozenset({UNAVAILABLE, UNKNOWN})

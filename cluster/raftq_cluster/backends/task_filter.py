@@ -19,7 +19,8 @@ from raftq_cluster.core.tables.queue import Task
 # ``may_select`` searches a task's value for text only if the value is in memory and at most this long. Other values
 # count as possible matches, which the caller must search later, in a thread.
 MAX_SEARCHED_BYTES: Final = 64 << 10
-# The cost of examining one task. The unit is the cost of searching one byte, about a nanosecond.
+# The cost of examining one task. The unit is the cost of searching one byte, about a nanosecond. ``task_pages`` adds up
+# these costs to limit its work in one event loop iteration.
 TASK_COST: Final = 1_000
 _MASK_COST: Final = 20_000
 # Large values are searched in chunks of this size, so that the searching thread can release the GIL in between.

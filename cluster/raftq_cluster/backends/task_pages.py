@@ -137,7 +137,7 @@ class TaskPages:
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
         for step, _ in enumerate(cached.steps, 1):
-            # Cache only listings that take several steps; shorter ones are cheap to rebuild.
+            # Cache only listings that take several event loop iterations to build. Shorter ones are cheap to rebuild.
             if step == 1:
                 self._add_to_cache(listing, cached)
             if step == SEARCH_STEPS and is_bounded:

@@ -11,7 +11,8 @@ A *dialect* is the protocol of another task queue that a node also speaks. Some 
   settings have another minimum (EntroQ).
 - ``expected_queue`` of a change, delete or depend: a task that is in another queue is treated as missing (EntroQ).
 - ``arrival`` of an Insert: HOLD_UNTIL and LEASE act like AT and DELAY, and the task shows the inserting client as
-  its claimant until it is claimed or changed. The task is not held, because its version is 0 (EntroQ).
+  its claimant until it is claimed or changed. That client has no lease, because a task with version 0 never counts as
+  held (EntroQ).
 - ``RequestHeader.fingerprint`` is ``DEDUPLICATE``: a successful modification stores only its idempotency key, and a
   retry gets ``Done``. That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
 """

@@ -20,7 +20,8 @@ MOVED: Final = 8  # any other move of the task to another queue
 RELEASED: Final = 9  # the task was released or unblocked, without counting an attempt
 CHANGED: Final = 10  # any other change within a queue
 DELETED: Final = 11  # the task was deleted, but not by its holder
-COLLECTED: Final = 12  # the task was deleted because of ``gc=`` in its queue's name
+# The task was deleted because the expiry time in its queue's name (``gc=TIME``) has passed.
+COLLECTED: Final = 12
 CONFIGURED: Final = 13
 PAUSED: Final = 14
 RESUMED: Final = 15

@@ -6,8 +6,8 @@ from typing import Final, NamedTuple, TypeAlias
 from raftq_cluster.core.field_types import Count, Number
 
 UNLIMITED: Final = "*"
-# A reserve for operators: they alone may use the last 1/16 of the task memory, the idempotency key memory and the
-# settings table.
+# A limit is divided by this number to get the part that is reserved for operators. So only operators may use the last
+# 1/16 of the task memory, the idempotency key memory and the settings table.
 RESERVE_DIVISOR: Final = 16
 
 

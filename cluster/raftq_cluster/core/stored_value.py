@@ -9,8 +9,8 @@ from typing import Final, NamedTuple, TypeAlias
 _BITS: Final = 32
 _MASK: Final = 2**_BITS - 1
 START_BYTES: Final = 100
-# A value on disk keeps its first ``START_BYTES`` in memory only if it is at least this large. So those bytes are always
-# under 1 % of the value.
+# When a value of at least this size moves to disk, its first ``START_BYTES`` bytes stay in memory as a preview. Smaller
+# values get no preview, so a preview is always under 1 % of its value.
 _MIN_BYTES_FOR_START: Final = 16 * 2**10
 
 

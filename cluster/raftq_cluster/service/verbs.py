@@ -404,7 +404,7 @@ async def _long_poll(
 
 
 def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
-    """Return whether a task is gone, or has a newer version and is not in the queue ``while_in``."""
+    """Return True if the task is gone, or if it is both newer than ``newer_than`` and outside ``while_in``."""
     return not rows or (
         rows[0].version > document.newer_than and rows[0].queue != document.while_in
     )

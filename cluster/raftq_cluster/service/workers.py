@@ -28,7 +28,8 @@ from raftq_cluster.service.lru import Lru
 MAX_WORKERS: Final = 5_000
 # A node lists at most this many ended workers. The limit includes the workers that other nodes have reported.
 MAX_ENDED: Final = 1_000
-# A worker counts as several workers towards ``MAX_WORKERS`` if its claims list more than this many queue names.
+# A worker whose claims list more queue names than this counts proportionally more towards ``MAX_WORKERS``. With twice
+# as many names, it counts as two workers.
 _NAMES_PER_WORKER: Final = 200
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day

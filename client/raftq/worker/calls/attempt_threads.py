@@ -68,7 +68,7 @@ class AttemptThreads:
         try:
             result = await work
         except (Exception, asyncio.CancelledError):
-            # GeneratorExit is not caught, because a coroutine that is being closed cannot await.
+            # Do not catch GeneratorExit. It means that this coroutine is being closed, and may no longer await.
             await self._wait()
             raise
         if self.is_interrupted:

@@ -7,7 +7,7 @@ from raftq.transport.clock import Clock
 
 
 class Alarm(asyncio.Event):
-    """An event that also sets itself at a given time. ``set`` wakes the sleeper earlier."""
+    """An event that also sets itself at a given time. Calling ``set`` ends a :meth:`sleep_until` early."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()

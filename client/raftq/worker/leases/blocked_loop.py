@@ -20,7 +20,7 @@ from raftq.worker.leases.leases import Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8
 # The event loop normally renews a lease when half of it is over. If a lease is still not renewed after this fraction of
-# its length, the thread renews it.
+# its length, this module's background thread renews it.
 OVERDUE: Final = 5 / 8
 ADVICE: Final = "Write such a handler with def, or use asyncio.to_thread in it"
 

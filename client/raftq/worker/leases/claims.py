@@ -14,8 +14,9 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, is_definitive
 from raftq.model.tasks import Task
 
-# How long a retried claim waits for tasks. The wait is short, because the caller may want other queues by now. Do not
-# set it to 0: when a call is cancelled, the client withdraws the claim only if the claim has a wait time.
+# How long a retried claim waits for tasks. The wait is short, because the retry asks for the original claim's queues,
+# and the caller may want other queues by now. Do not set it to 0: when a call is cancelled, the client withdraws the
+# claim only if the claim has a wait time.
 RETRY_WAIT_S: Final = 0.1
 READY_WAIT_S: Final = 0.001
 

@@ -61,11 +61,12 @@ from raftq.worker.stats import WorkerStats
 
 T = TypeVar("T")
 
-# Renewals are batched. When one lease is due, all leases that have used this fraction of their time are renewed too.
+# When one lease needs renewal, the same request renews all leases that have used at least this fraction of their time.
 RENEW_EARLIEST: Final = 1 / 3
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
 MAX_BATCH: Final = 1_000  # a node's limit on the tasks in one renewal
-# The backoff between failed renewals: short, so that several retries fit into the second half of a lease.
+# The backoff between failed renewals. A renewal may start with only half of the lease left, so the backoff is short
+# enough for several retries in that time.
 RETRY: Final = Backoff(0.05, 1.0)
 
 # "lost": the worker no longer holds the task. "drain": the worker stops, and the time for finishing tasks is over.
@@ -85,7 +86,8 @@ GIL_ADVICE: Final = (
     " or make it a def job or step with a timeout and use --processes with --concurrency 1"
 )
 
-MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
+# The maximum total size of the task values that one request writes. A larger value is written alone.
+MAX_BATCH_BYTES: Final = 2**20
 # The interval at which the tasks given to ``LeaseRenewer.watch`` are polled for cancellations and changes.
 WATCH_S: Final = 0.5
 WRITE_S: Final = 1.0  # the interval between writes of a task's value
@@ -303,7 +305,7 @@ class LeaseRenewer:
         self._wake_for_idle([lease])
 
     async def write_expired_leases(self, lease: Lease, count: int) -> None:
-        """Store ``count`` as a task's ``expired_leases``, unless the task is lost or cancelled first.
+        """Store ``count`` as a task's ``expired_leases``, unless the lease ends or the task is cancelled first.
 
         The caller must not have paused the lease's renewals with ``pin``.
         """
@@ -454,7 +456,7 @@ class LeaseRenewer:
     def resume_after_fallback(self) -> None:
         """Report cancellations and wake waiting requests after the fallback thread has renewed leases.
 
-        Called in the event loop.
+        That thread renews leases while the event loop is blocked. This method is called in the event loop.
         """
         for lease in self:
             lease.check_cancelled()
@@ -506,7 +508,7 @@ class LeaseRenewer:
         self._spawn(self._renew(batch)).add_done_callback(partial(self._end_request, batch))
 
     def watch(self, task: Task) -> None:
-        """Poll a held task, to notice a cancellation or another client's change long before the next renewal."""
+        """Poll a claimed task, to notice a cancellation or another client's change long before the next renewal."""
         if not self._watched:
             self._spawn(self._read_watched())
         self._watched.add(task.id)

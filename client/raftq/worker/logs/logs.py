@@ -22,7 +22,8 @@ from raftq.worker.logs.contexts import run_in_copy
 from raftq.worker.outcomes.completions import Completion
 from raftq.worker.outcomes.error_text import frames_of, headline, own_message
 
-# The maximum number of "done" lines per second. More would cost as much time as the tasks themselves.
+# The maximum number of finished tasks per second that get their own log line, except at the level DEBUG. Logging more
+# would take as much time as running the tasks.
 LINES_PER_S: Final = 100
 MAX_LOGGED_QUEUES: Final = 20  # how many queue names the log line at startup shows
 

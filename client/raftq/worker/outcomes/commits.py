@@ -120,7 +120,7 @@ class Committer:
         on_outcome: Callable[[Exception | None], None],
         wait_s: float,
     ) -> None:
-        """Like :meth:`submit`, but retry for ``wait_s`` while a queue or the store is full."""
+        """Like :meth:`submit`, but retry for ``wait_s`` while a queue or the cluster's storage is full."""
         until_s = self._clock.monotonic() + wait_s / FULL_QUEUE_LEASE_FRACTION
         self.submit(operations, on_outcome, until_s)
 
@@ -295,7 +295,7 @@ class Committer:
     ) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""
         arguments = {name: getattr(modification, name) for name in _FIELDS}
-        # Make the client raise at once if the store is full, because waiting for space would delay other commits.
+        # Make the client raise at once if the cluster's storage is full. Waiting for space would delay other commits.
         token = WAITS_FOR_CAPACITY.set(False)
         mode_token = UPLOAD_MODE.set(mode)
         try:

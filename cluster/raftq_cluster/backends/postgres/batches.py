@@ -15,7 +15,8 @@ from raftq_cluster.core.operations import IMPORT, UPLOADED, Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_RESPONSE: Final = "the database does not respond"
-MAX_OPERATIONS: Final = 1_000  # soft limit per entry: about 10 ms of work
+# A batch takes no more proposals once it has at least this many operations, which are about 10 ms of work.
+MAX_OPERATIONS: Final = 1_000
 MAX_BYTES: Final = 2**20  # soft limit on the size of an entry
 
 

@@ -22,9 +22,11 @@ STATEMENT_S: Final = 7.0
 # server process does not notice that the node has closed the socket. Without that timeout, each retry would leave a
 # blocked process behind. Note that the server does not apply the timeout to a commit that waits for a standby.
 _SERVER_SHARE: Final = 0.8
-# After finding a usable server, wait this long for the other addresses, because one of them may have a newer log.
+# A node tries all of the database's addresses at once. After finding a usable server, the node waits up to this long
+# for the other servers, because one of them may have a newer log.
 WAIT_S: Final = 5.0
-# The pause before a failed address is tried again. Retries stop, at the latest, once all addresses have answered.
+# The pause before a failed address is tried again. Retries stop, at the latest, once every address has either connected
+# or failed.
 RETRY_S: Final = 0.5
 SCHEMA: Final = "raftq"
 # Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".

@@ -157,7 +157,7 @@ def prepare(
     held: set[str],
     log_format: int,
 ) -> InboxBatch:
-    """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``.
+    """Validate and encode rows of the inbox. Each row consists of a key, followed by the fields of ``InboxTask``.
 
     The set ``held`` contains the queue name prefixes that are over their storage quota. Tasks with these prefixes are
     left out. If a task would exceed the quota of its prefix, this function adds that prefix to the set.

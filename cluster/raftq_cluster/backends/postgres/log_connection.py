@@ -31,7 +31,8 @@ TASKS: Final = 1
 NEW_EPOCH: Final = 2
 # An entry without data. It records that an operator has switched to a newer log format.
 FORMAT: Final = 4
-# A list of the tasks and log chunks whose values have moved from memory to the table ``value``.
+# A list of the tasks and chunks whose values have moved from memory to the table ``value``. A chunk is a part of a
+# task's journal, inbox or stream.
 VALUES: Final = 6
 # An entry without data. It gives all leases a grace period, because an outage may have kept clients from renewing.
 OUTAGE: Final = 7
@@ -58,7 +59,10 @@ WHERE pg_visible_in_snapshot(xid, $1::text::pg_snapshot) OR xid >= pg_snapshot_x
 
 
 class NotInLogError(Exception):
-    """The log lacks this node's last applied entry: commits are lost, or the log was trimmed while the node lagged."""
+    """The log lacks the last entry that this node has applied.
+
+    Either the database has lost commits, or old entries were deleted from the log while this node lagged behind.
+    """
 
 
 class UnusableLogError(Exception):

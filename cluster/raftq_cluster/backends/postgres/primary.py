@@ -24,7 +24,7 @@ from raftq_cluster.config import StartError
 # node that has not seen the log yet uses the longer ``connections.WAIT_S``.
 RECONNECT_WAIT_S: Final = 0.5
 WATCH_S: Final = 3.0  # how often a node checks whether another host has become the primary
-# The interval at which a starting node asks whether a restore has finished.
+# While the schema is being restored from a dump, a starting node tries to connect again at this interval.
 RESTORE_RETRY_S: Final = 1.0
 # The SQLSTATE that the SQL functions raise while the schema is being restored from a dump.
 _UNFINISHED_RESTORE: Final = "RQ006"

@@ -37,8 +37,9 @@ _PARTS_PER_STATEMENT: Final = 8
 # duration of the last snapshot write, whichever is longer.
 REPLAY_S: Final = 2.0
 # A snapshot is also due in these two cases:
-# - The log has grown by this many bytes, and by twice the size of a snapshot.
-# - Unused values, which only a snapshot frees, take up this many bytes and at least half of the table ``value``.
+# - The log has grown by more than this many bytes, and by more than twice the estimated size of a snapshot.
+# - Unused task values take up more than this many bytes, and more than half of the table ``value``. Only a snapshot
+#   frees that space: storing a snapshot marks the values that it does not reference for deletion.
 LOG_BYTES: Final = 64 * 2**20
 _RECORD_BYTES: Final = 100  # estimated size of a task in a snapshot, without its value
 IDS_PER_STATEMENT: Final = 10_000

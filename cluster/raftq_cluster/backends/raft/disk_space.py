@@ -102,8 +102,8 @@ class DiskSpace:
     def _record(self, id_: str, room_bytes: int, applied: int) -> None:
         """Store a member's free space, and find the quorum member with the least space.
 
-        The quorum consists of the leader and a majority of the voters, choosing the reachable ones with the most space.
-        The result stays valid until the next call, because new log entries use the same space on every member.
+        The quorum is the leader and a majority of the voters. The reachable voters with the most space form that
+        majority. New log entries use the same space on every member, so they do not change which member has the least.
         """
         log = self._log
         consensus = self._engine.consensus

@@ -17,8 +17,8 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
-# The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on
-# a busy hard disk.
+# The disks count as slow if it takes at least this long for a majority of the voters to finish a sync. A sync normally
+# takes milliseconds, and about 50 ms on a busy hard disk.
 SLOW_SYNC_S: Final = 0.25
 # A disk is stalled if a sync takes longer than this many seconds, and the disk is also much slower than the other
 # voters' disks (see ``OUTLIER_FACTOR``).

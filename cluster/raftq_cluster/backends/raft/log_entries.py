@@ -28,7 +28,8 @@ FORMAT: Final = 0x12  # the entry contains the number of the log format that lat
 
 # A longer member list is rejected as damaged. No real cluster comes near this size.
 MAX_MEMBERS: Final = 64
-# Replaces the data directory id in the row of a banned node. It cannot be a real id, which has 16 hexadecimal digits.
+# The member list also has a row for each banned node (a node that may not join the cluster). Such a row has this marker
+# as its ``data_dir_id``. The marker cannot be mistaken for a real id, which has 16 hexadecimal digits.
 BANNED: Final = "banned"
 _CONFIG_VERSION: Final = 1
 _SNAPSHOT_META_VERSION: Final = 1

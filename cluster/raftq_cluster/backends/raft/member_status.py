@@ -27,13 +27,14 @@ from raftq_cluster.version import VERSION
 
 T = TypeVar("T")
 
-MAX_REPORT_AGE_S: Final = 3.0  # maximum age of a report on which a format upgrade may rely
+# Each member reports the newest log format that it can read. A format upgrade ignores reports older than this.
+MAX_REPORT_AGE_S: Final = 3.0
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
 # A disconnected member counts as lost after this long without a report: long enough to ignore a brief reconnect, short
 # enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
-# An outage must last this many ticks (about a second each) before the node reports it. Shorter outages are normal: they
-# happen at every start and every election.
+# A node reports an outage only after it has been unable to serve requests for this many calls of ``tick`` (about one a
+# second). Shorter outages are normal: they happen at every start and every election.
 OUTAGE_TICKS: Final = 3
 _MAX_TEXT: Final = 300  # text fields of a report are cut to this many characters
 
@@ -124,7 +125,7 @@ class MemberStatuses:
         self.is_full = self.disk_stalled = self.has_lost_commits = False
         self.storage = StorageUse()
         self.sync_times = SyncTimes()
-        # Consecutive ticks in which this node could not serve, although there was a leader.
+        # Counts the consecutive calls of ``tick`` at which a leader existed, but this node could not serve requests.
         self._outage_ticks = 0
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}

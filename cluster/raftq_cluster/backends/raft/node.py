@@ -80,7 +80,8 @@ LEADER_WAIT_S: Final = 3.0
 # How long a stopping node waits for submitted operations. After that their outcome is unknown.
 DRAIN_S: Final = 10.0
 TICK_S: Final = 1.0  # interval of the periodic checks and status reports
-# How long the leader keeps log entries for a silent peer. This is longer than the restart of a node takes.
+# Once a follower has been silent for this long, the leader stops keeping old log entries for it to catch up from. This
+# is longer than the restart of a node takes.
 LAGGING_S: Final = 60.0
 # The timeout of a readiness probe is extended by this much while the node still hears from its leader. Such a node is
 # probably only busy.
@@ -138,7 +139,8 @@ class RaftNode:
         self._is_started = False  # true once ``open`` has finished waiting for a leader
         self._last_index_at_start = files.store.wal.memory.last_index
         self._timer: asyncio.TimerHandle | None = None  # calls ``_tick``
-        # The store's write counter at the last ``_tick``. If it is unchanged, the log is idle.
+        # The sequence number of the latest write to the log or the vote, as of the last ``_tick``. If the number is the
+        # same at the next ``_tick``, the log is idle.
         self._last_write_number = files.store.last_number
 
         # Disk space, updated at least once a second by ``_check_disk_space``.

@@ -24,8 +24,8 @@ MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
 # fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
 TIMER_SLACK_S: Final = 0.0001
-# The cap on group commit's exponential backoff. Even if waiting for more proposals never helps, the leader tries
-# waiting again after this many log entries.
+# When waiting for more proposals does not help, group commit skips the wait for an exponentially growing number of log
+# entries. It tries waiting again after at most this many entries.
 MAX_BACKOFF_ENTRIES: Final = 63
 # With this many unapplied entries, a node gives priority to applying them: a leader stops appending, and a follower no
 # longer waits for its disk sync before applying.
@@ -133,8 +133,8 @@ class GroupCommit:
     def note_responded(self) -> None:
         """Record that clients have received their responses, and may now send new proposals.
 
-        One new proposal is expected for each completed proposal, and the next log entry waits for the new ones. That
-        wait times out after the time that the previous entry took to complete, or ``MAX_WAIT_S`` if that is shorter.
+        One new proposal is expected for each response, and the next log entry waits for these proposals. It waits at
+        most as long as the previous entry took from append to response, and never longer than ``MAX_WAIT_S``.
 
         The caller must first queue the proposals that have already arrived. Otherwise they would be counted as new.
         """
@@ -218,7 +218,7 @@ class Pipeline:
         self._has_stalled = False
 
     def keep_waiting(self, in_flight: int, *, is_syncing: bool) -> bool:
-        """Return whether the next entry has to wait behind ``in_flight`` uncommitted ones."""
+        """Return whether to delay the next log entry. ``in_flight`` is the number of uncommitted entries."""
         now_s = self._monotonic()
         self._blocked_since_s = min(self._blocked_since_s, now_s)
         # Delay the entry if a disk sync is running, or if commits have stalled. Workers cannot renew their leases

@@ -41,7 +41,7 @@ QUICK_BYTES: Final = 256 << 10
 # ``LARGE_BYTES``. Further reads wait before they load anything, so these limits bound memory use.
 MAX_LARGE_READS: Final = 2
 MAX_SMALL_READS: Final = 32
-MAX_WAIT_S: Final = 10.0  # the longest that a read waits for a free slot
+MAX_WAIT_S: Final = 10.0  # the longest that a read waits because of these limits
 # The responses for these outcomes include no task values, so their values are not loaded from disk.
 _WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 
@@ -61,7 +61,10 @@ class ValueLoader:
         self._late_sinks: dict[asyncio.Task[None], None] = {}
 
     async def _read_bounded(self, wanted: Sequence[Reference]) -> Loaded:
-        """Wait for a free slot, and return the values that can be read. Return no values if that wait times out."""
+        """Wait until the limit on concurrent reads allows another read, and return the values that can be read.
+
+        Return no values if the wait times out.
+        """
         wanted = list(dict.fromkeys(wanted))
         slots = self._large_reads if references.size_of(wanted) > LARGE_BYTES else self._small_reads
         try:

@@ -1,8 +1,8 @@
 """Estimate how many tasks of a queue could be claimed now, and how long they have waited. Only queries use this.
 
-The count is usually exact. But if groups have their own rates, plans or batches, each group must be examined
-separately. Only the next ``MAX_GROUPS`` waiting groups are examined, and the total is extrapolated from them. Expired
-tasks are counted until they are removed.
+The count is usually exact. But if groups have their own rates, custom limits (*plans*) or batches, each group must be
+examined separately. Only the next ``MAX_GROUPS`` waiting groups are examined, and the total is extrapolated from them.
+Expired tasks are counted until they are removed.
 
 The waiting time is meant to show a lack of workers, not a backlog that a limit has caused. So it starts when a task
 becomes due, and restarts whenever a limit holds the task back.

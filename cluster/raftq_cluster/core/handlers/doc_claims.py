@@ -82,7 +82,7 @@ def _task_failures(
 ) -> list[Failed]:
     """Check that a doc claim can share the lease of a task, and return any failures.
 
-    The task must be held, and must have the given version.
+    A client must hold an unexpired lease on the task, and the task must have the given version.
     """
     task = state.tasks.get(id_)
     if task is None or is_hidden or (queue and task.queue.name != queue):

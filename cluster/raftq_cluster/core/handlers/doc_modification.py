@@ -34,7 +34,7 @@ from raftq_cluster.core.tables.docs import Doc, DocSet, DocStore, Lock, doc_row
 
 SetName: TypeAlias = tuple[str, str]  # namespace and key
 
-# The lease end time that means "not held". A set gets it unless the modification asks for a lease.
+# The lease end time that means "no client holds this doc set". It applies unless the modification asks for a lease.
 _RELEASED: Final = 0
 
 

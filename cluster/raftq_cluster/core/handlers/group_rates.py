@@ -56,7 +56,7 @@ def consume(state: State, queue: Queue, group: str) -> None:
 
 
 def reevaluate(state: State, key: str) -> None:
-    """Throttle a group until its next token, or wake it if it has a token."""
+    """Throttle a group until its rate limit allows the next claim, or unthrottle it if a claim is allowed now."""
     rate = rate_of(state.settings, key)
     due_ms = 0 if rate is None else rate.wake_ms(state.rate_limits.empty_at_us(key))
     state.rate_limits.rate_changed.pop(key, None)
@@ -64,7 +64,7 @@ def reevaluate(state: State, key: str) -> None:
 
 
 def _set_throttled(state: State, key: str, due_ms: int) -> None:
-    """Throttle a group until ``due_ms``, or wake it if ``due_ms`` is 0."""
+    """Keep a group's tasks from being claimed until ``due_ms``. A ``due_ms`` of 0 ends the throttling."""
     if due_ms:
         state.rate_limits.throttled.put(key, due_ms)
     else:

@@ -63,8 +63,8 @@ def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -
     """Handle a request whose idempotency key is in use: replay the outcome, or refuse if the request differs."""
     if record.fingerprint_and_token[:FINGERPRINT_BYTES] != op.header_of(operation).fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
-    # Mark a claim as retried. Otherwise, if the connection of the first attempt has closed, ``leases.withdraw``
-    # could release the claimed tasks, even though this retry delivers them to the client.
+    # If the connection of a claim's first attempt has closed, ``leases.withdraw`` may release the claimed tasks. But
+    # this retry delivers those tasks to the client. So mark the claim as retried, which prevents the release.
     if record.outcome_kind == CLAIMED:
         state.keys.mark_replayed(key)
     outcome = record.outcome()

@@ -63,7 +63,8 @@ from raftq_cluster.core.transitions import owned_logs
 
 Recipient: TypeAlias = Task | op.Insert
 
-# The size limit of an inbox. This constant and the next equal those in ``raftq.wire.journal.entries``.
+# The size limit of an inbox. This constant and the next have the same values as ``MAX_UNREAD_BYTES`` and
+# ``SIGNAL_BYTES`` in ``raftq.wire.journal.entries``.
 MAX_UNREAD_BYTES: Final = 2**20
 # Each inbox message counts as this many extra bytes, so the size limit also bounds the number of messages.
 _RECORD_BYTES: Final = 400
@@ -187,7 +188,7 @@ def backlog_refusal(
     """
     sizes: dict[str, int] = {}
     # The loop skips recipients that do not accept signals, such as dead letters. But it never skips a task that this
-    # modification changes, because the change may requeue the task.
+    # modification changes, because the change may requeue the task, which then accepts signals again.
     changed = {change[CHANGE_ID] for change in operation.changes}
     for post, task in zip(starmap(op.Post, op.more_of(operation).posts), tasks, strict=True):
         if not (receipt(task).accepted or task.id in changed):

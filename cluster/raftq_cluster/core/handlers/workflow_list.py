@@ -23,7 +23,8 @@ from raftq_cluster.core.tables.workflow_index import (
 
 # A query scans this many workflows before it yields to other work (about 2 ms).
 MAX_SCANNED: Final = 2_000
-# Finding a position in the index costs as much as scanning this many workflows.
+# Finding a position in the index costs as much as scanning this many workflows. So each such search adds this number to
+# the count that ``MAX_SCANNED`` limits.
 _SEEK_COST: Final = 20
 
 _AWAITING: Final = (AWAITS_SIGNAL, AWAITS_DROPPED)

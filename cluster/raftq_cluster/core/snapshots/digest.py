@@ -19,7 +19,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.stored_value import UnloadedValueError
 
 _BYTES: Final = 16
-# One step of ``IncrementalDigest`` ends when it reaches either of these limits. It takes one to two milliseconds.
+# One step of ``IncrementalDigest`` ends when it reaches either of these limits. A step takes one to two milliseconds.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 

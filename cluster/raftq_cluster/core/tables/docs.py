@@ -21,16 +21,19 @@ from raftq_cluster.core.tables.functions import Function, declared_queue, functi
 from raftq_cluster.core.tables.gc_index import GcIndex
 
 # An empty doc set is kept for this long, so that a client can still refer to the set's version. The time counts from
-# when the set was last written or held. It must be long enough for retries and a failover.
+# the last write to the set or from the end of a client's lease on it, whichever is later. The window must be long
+# enough for retries and a failover.
 EMPTY_WINDOW_MS: Final = 300_000
-# Above this many empty sets, the oldest unheld ones are deleted early.
+# If there are more empty sets than this, the oldest are deleted before ``EMPTY_WINDOW_MS`` has passed. A set is not
+# deleted while a client has a lease on it.
 MAX_EMPTY_SETS_KEPT: Final = 100_000
-# Above this many empty sets, claims of new sets are refused. One access token may use half of this limit.
+# Claiming a set that does not exist creates an empty set. Such a claim is refused if there would then be more empty
+# sets than this. One access token may use half of this limit.
 MAX_EMPTY_SETS: Final = 1_000_000
 # The most empty doc sets that one log entry deletes (a few milliseconds of work).
 MAX_DELETED_SETS: Final = 2_000
-# ``DocStore.deletion_heap`` is rebuilt without its stale items when it grows beyond two items per empty doc set, plus
-# this many.
+# An item of ``DocStore.deletion_heap`` is stale if its set is gone, has docs again, or has a new deletion time. The
+# heap is rebuilt without stale items when its length exceeds twice the number of empty sets by more than this.
 MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
@@ -380,7 +383,7 @@ class DocStore:
         ]
 
     def free_memory(self) -> None:
-        """Free all docs now, for ``State.free_memory``. The store is unusable afterwards."""
+        """Free all docs now, for ``State.free_memory``. This ``DocStore`` is unusable afterwards."""
         for space in self.namespaces.values():
             while space.sets:
                 space.sets.popitem()

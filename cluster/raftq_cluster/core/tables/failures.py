@@ -18,7 +18,8 @@ from raftq_cluster.core.tables.sorted_list import SortedList
 
 # A query scans this many tasks before it yields to other work.
 MAX_SCANNED: Final = 5_000
-_SEEK_COST: Final = 20  # looking up one error costs as much as scanning this many tasks
+# Looking up an error takes time too, so each lookup counts as this many tasks toward ``MAX_SCANNED``.
+_SEEK_COST: Final = 20
 
 
 def _time_and_id(task: Task) -> tuple[int, str]:

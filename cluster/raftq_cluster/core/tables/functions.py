@@ -34,7 +34,7 @@ from raftq_cluster.core.field_types import (
 from raftq_cluster.core.operations import InsertOptions
 
 _DAY_MS: Final = 86_400_000
-# The same as ``DEFAULT_HISTORY_MS``, ``MAX_HISTORY_MS`` and ``DurationMs`` in ``raftq.wire``.
+# These values equal ``DEFAULT_HISTORY_MS``, ``MAX_HISTORY_MS`` and the upper limit of ``DurationMs`` in ``raftq.wire``.
 _DEFAULT_HISTORY_MS: Final = 7 * _DAY_MS
 _MAX_HISTORY_MS: Final = 400 * _DAY_MS
 _MAX_DURATION_MS: Final = 10 * 365 * _DAY_MS

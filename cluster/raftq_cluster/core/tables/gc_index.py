@@ -22,7 +22,7 @@ from raftq.wire.names import MALFORMED
 
 # The size of a window: how many names or doc sets one query examines (2 to 5 ms of work).
 MAX_SCANNED: Final = 10_000
-_SHIFT: Final = 20  # a bucket covers 2**20 ms
+_SHIFT: Final = 20  # names are grouped by gc time into buckets of 2**20 ms
 _Item = TypeVar("_Item")
 
 

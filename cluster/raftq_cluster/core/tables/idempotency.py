@@ -34,13 +34,14 @@ from raftq_cluster.core.tables.stored_outcomes import (
 
 # How long an idempotency key is remembered. Five minutes is much longer than a typical retry or failover.
 WINDOW_MS: Final = 300_000
-# The memory limit for stored keys. It holds five minutes of keys at 22,000 SQS sends a second, which is more than a
-# node can serve (``scripts/bench http-cpu``).
+# The memory limit for stored keys. Each SQS send stores a key for ``WINDOW_MS``. The limit is enough for 22,000 sends a
+# second, which is more than a node can serve (``scripts/bench http-cpu``).
 MAX_KEY_BYTES: Final = 2**30
 # The most expired records that one log entry deletes. A limit is needed because all records can expire at once after an
 # import. An entry adds fewer records than this, so deletion keeps up.
 MAX_EXPIRED: Final = 5_000
-# Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
+# Records are stored in blocks of up to this many. Before a record changes during a snapshot, its whole block is copied
+# for that snapshot. Copying a block of this size takes microseconds.
 BLOCK_RECORDS: Final = 512
 
 # The length of ``RequestHeader.fingerprint``, which is a hash of the request and the access token's name.
@@ -245,8 +246,8 @@ class IdempotencyTable:
     def expire(self, now_ms: int) -> None:
         """Delete up to ``MAX_EXPIRED`` expired records from the front of the table.
 
-        An imported record can expire far in the future, if the clock of its old store was ahead. Such a record must not
-        block the records behind it. So it is moved to the back, and expires ``WINDOW_MS`` from now.
+        An imported record can expire far in the future, if the exporting cluster's clock was ahead. Such a record must
+        not block the records behind it. So it is moved to the back, and expires ``WINDOW_MS`` from now.
         """
         latest = now_ms + WINDOW_MS
         for _ in range(MAX_EXPIRED):

@@ -33,7 +33,8 @@ class Failure(NamedTuple):
 
     id: str
     seq: int  # the insertion number of the failed task
-    # The store's highest insertion number when the task failed. Dependents with a higher number are not affected.
+    # The highest insertion number of any task at the time of the failure. Dependents that were inserted later have a
+    # higher number, and the failure does not affect them.
     last_seq: int
     how: str  # how the task ended, such as "was deleted"
     key_queue: str

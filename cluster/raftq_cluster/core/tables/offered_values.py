@@ -45,7 +45,7 @@ def side_value_id(task_id: str, name: str) -> str:
 Holder: TypeAlias = Task | Chunk | SideValue
 """An object whose value can be moved to disk. It has an ``id`` and a ``value``."""
 
-# A ``min_bytes`` that no value reaches, so that no value is moved to disk.
+# Values smaller than ``OfferedValues.min_bytes`` stay in memory. Setting it to this size keeps all values in memory.
 NEVER: Final = 2**40
 # Each value counts as this many extra bytes, so that a limit on ``size_bytes`` also bounds the number of values.
 OFFER_BYTES: Final = 64

@@ -15,7 +15,8 @@ from raftq.wire.names import prefix_of
 from raftq_cluster.core.outcomes import Pause
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
-# The maximum number of pauses, in total and per prefix. The same limits apply separately to snoozes.
+# The maximum number of pauses, in total and per prefix (the first segment of a queue's name). Snoozes, which workers
+# request, are counted separately and have the same limits.
 MAX_PAUSES: Final = 100_000
 MAX_PREFIX_PAUSES: Final = 10_000
 _ALL_PREFIXES: Final = " "  # the key for the total in ``_counts``; no real prefix contains a space

@@ -23,7 +23,9 @@ PHASES: Final = (OWNED, FENCED, RELEASED, RECEIVING, RECEIVED, DROPPING, GONE)
 
 # How many prefixes a shard can record as moved. The table must stay small, because shards send each other all of it.
 MAX_PREFIXES: Final = 1_000
-LEASE_STEP_MS: Final = 1_000  # a lease that ends during a move is extended by this much at a time
+# Workers cannot renew leases while a prefix moves. So a lease that ends during the move is extended by this much at a
+# time.
+LEASE_STEP_MS: Final = 1_000
 
 
 def can_match(pattern: str, prefix: str) -> bool:
@@ -62,14 +64,15 @@ class PrefixRow(NamedTuple):
 
 
 class PrefixTable:
-    """The ownership of each moved or moving prefix, with derived sets such as ``closed`` for fast checks."""
+    """Records which shard owns each moved or moving prefix, and whether clients may read or write it here."""
 
     __slots__ = ("_by_prefix", "away", "closed", "dropping", "moving", "rows")
 
     def __init__(self) -> None:
         self._by_prefix: dict[str, PrefixRow] = {}
         self.rows: tuple[PrefixRow, ...] = ()  # sorted; each change makes a new tuple
-        self.closed: frozenset[str] = frozenset()  # the prefixes that clients cannot write here
+        # The prefixes that are moving between shards or belong to another shard. Clients cannot write to them here.
+        self.closed: frozenset[str] = frozenset()
         self.away: frozenset[str] = frozenset()  # the prefixes that clients cannot even read here
         self.moving: tuple[str, ...] = ()
         self.dropping: tuple[str, ...] = ()
@@ -90,7 +93,7 @@ class PrefixTable:
         self.dropping = tuple([row.prefix for row in rows if row.phase == DROPPING])
 
     def is_closed(self, name: str) -> bool:
-        """Return whether clients cannot change a queue or namespace in this shard."""
+        """Return whether a queue or namespace is closed to writes, because it is moving or belongs to another shard."""
         return bool(self.closed) and prefix_of(name) in self.closed
 
     def is_away(self, name: str) -> bool:

@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 
 _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000}
 _SECOND_MS: Final = 1_000
-# The times at which waiting claims are woken are rounded up to multiples of this many ms. Otherwise, at a high rate,
-# waking them for every token could cause many log entries that only advance the time.
+# A claim that waits for a token is woken when the token is due. That time is rounded up to a multiple of this many ms.
+# Each wake-up can need a log entry that only advances the time, so without rounding a high rate could cause many such
+# entries.
 #
 # There is no rounding if ``burst`` is set, because a small bucket would overflow and lose tokens during the extra wait.
 WAKE_MS: Final = 10

@@ -70,7 +70,7 @@ def describe_value(id_: str) -> str:
 
 
 def names_bytes(names: tuple[str, ...] | None) -> int:
-    """Return how many bytes a workflow's signal filter (``only_signals``) adds to the size of the store."""
+    """Return how many bytes a workflow's signal filter (``only_signals``) adds to the size of its logs."""
     return sum([_NAME_BYTES + len(name) for name in names or ()])
 
 

@@ -20,7 +20,8 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 from raftq_cluster.core.tables.task_lists import BUCKET_SHIFT
 
-# The largest bucket that is left unsorted; sorting it takes a few milliseconds.
+# A bucket with more tasks than this is sorted at once, instead of when it becomes due. This keeps each sort to a few
+# milliseconds.
 MAX_UNSORTED: Final = 5_000
 MAX_FREED: Final = 1_000  # tasks that one step of ``free`` drops (half a millisecond of work)
 _arrival_order = attrgetter("at", "seq")

@@ -13,8 +13,8 @@ from raftq_cluster.core.transitions import owned_logs
 
 # A child task's error text is cut to this length in the message to its parent.
 MAX_OUTCOME_CHARS: Final = 4_000
-# An ended task that other tasks still need is kept beyond its ``keep_ms``, and checked again when the time since its
-# end has doubled. The wait between two checks stays within these bounds.
+# An ended task that other tasks still need is kept beyond its ``keep_ms``. Whether it is still needed is checked again
+# when the time since its end has doubled. The wait between two checks stays within these bounds.
 MIN_RECHECK_MS: Final = 60_000
 MAX_RECHECK_MS: Final = 3_600_000
 # For each reason code of a cancelled task, the words that complete the message "its dependency ID ...". Tasks that

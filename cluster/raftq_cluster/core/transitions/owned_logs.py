@@ -118,7 +118,7 @@ def open_logs(state: State, task: Task) -> TaskLogs:
 
 
 def count_logs(state: State, task: Task, logs: TaskLogs, sign: int) -> None:
-    """Add the size of a task's logs to the store, queue and queue prefix totals. Subtract it if ``sign`` is -1."""
+    """Add the size of a task's logs to the overall, queue and queue prefix totals. Subtract it if ``sign`` is -1."""
     state.count_bytes(task, sign * logs.size_bytes)
     state.stored_bytes += sign * logs.stored_bytes
     task.queue.stored_bytes += sign * logs.stored_bytes

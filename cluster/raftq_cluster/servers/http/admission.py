@@ -40,8 +40,8 @@ SCHEME: Final = "Bearer"
 _LOOPBACK_HOST: Final = re.compile(
     r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
 )
-# The values of the ``Sec-Fetch-Site`` header that are refused. "same-site" is among them, because browsers treat
-# another port of this machine as the same site.
+# A node without tokens refuses requests whose ``Sec-Fetch-Site`` header has one of these values. "same-site" is
+# included because browsers send that value for a page that comes from another port of this machine.
 _OTHER_SITES: Final = ("cross-site", "same-site")
 
 

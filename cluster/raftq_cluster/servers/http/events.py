@@ -28,10 +28,10 @@ from raftq_cluster.service.verbs import VERBS, call
 
 MEDIA_TYPE: Final = "text/event-stream"
 RETRY_MS: Final = 1_000  # how long a client waits before it reconnects
-# A ping is sent after this long without events, because some clients time out after five seconds.
+# A ping is sent after this long without events, because some clients time out after five seconds without data.
 PING_MS: Final = 4_000
-# After this many pings in a row, the client gets the current cursor as an event id. Otherwise its last id could become
-# too old to resume from.
+# After this many pings in a row, the node sends the stream's cursor as an event id, if the cursor has moved. A client
+# that reconnects resumes from the last id that it received. That id must be recent, because the node drops old events.
 PINGS_BEFORE_POSITION: Final = 4
 WRITE_TIMEOUT_S: Final = 10.0  # the timeout for one write; a slower client is disconnected
 _CURSOR: Final = re.compile("[0-9]{1,18}-[0-9]{1,18}")

@@ -31,7 +31,7 @@ Json: TypeAlias = dict[str, Any]
 
 API_VERSION: Final = "1.0"
 _TOKEN: Final = "token"  # noqa: S105 - the name of a security scheme, not a secret
-# The empty requirement makes the token optional, because a node without a tokens file needs no token.
+# In OpenAPI, the entry ``{}`` makes the token optional. A node without a tokens file needs no token.
 _SECURITY: Final[list[Json]] = [{_TOKEN: []}, {}]
 _FLAG_SCHEMA: Final[Json] = {"type": "string", "enum": list(BOOLEAN_VALUES)}
 _REF: Final = "#/components/schemas/{name}"

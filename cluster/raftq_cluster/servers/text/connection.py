@@ -338,8 +338,8 @@ class Connection(asyncio.Protocol):
         Call this after every change of that state. An extra call is harmless.
 
         Normally the connection reads input only while new requests could start. But it keeps reading while a large
-        request is in flight, to answer pings and notice a disconnect. That extra reading stops at ``COUNTED_BYTES`` of
-        an incomplete request. Reading always pauses while a request is pending.
+        request is in flight, to answer pings and notice a disconnect. That extra reading stops once the parser holds
+        ``COUNTED_BYTES`` of an incomplete request. Reading always pauses while a parsed request waits to start.
         """
         if self._state in (_State.LINGERING, _State.LOST):
             return

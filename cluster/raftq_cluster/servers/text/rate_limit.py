@@ -5,7 +5,8 @@ This is a token bucket, like TaskQ's ``-taskq.maxrate``. Requests above the limi
 
 from typing import Final
 
-_BURST_S: Final = 2  # seconds' worth of requests that may come at once
+# A connection may send as many requests at once as its rate limit allows in this many seconds.
+_BURST_S: Final = 2
 
 
 class TokenBucket:

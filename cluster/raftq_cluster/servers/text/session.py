@@ -65,7 +65,8 @@ class Session:
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
-        self.has_failed = False  # whether the node could not complete the latest operation
+        # True if the latest operation had the outcome ``NotDone``, which means that the node could not complete it.
+        self.has_failed = False
         # The client's permissions. ``_switch_token_session`` changes ``_service`` and ``_token_session`` together.
         self._authenticator = authenticator
         self._control = AdmissionControl(authenticator)

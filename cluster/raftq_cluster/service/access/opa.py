@@ -80,7 +80,7 @@ class PolicyService(AuthorizedService):
 
     Args:
         service: the service with all permissions.
-        principal: the token's name, permissions and claims.
+        principal: the token's name, permissions and JWT claims.
         agent: decides about the permissions that the token lacks.
         digest: as for :class:`AuthorizedService`.
         waits: as for :class:`AuthorizedService`.
@@ -214,8 +214,8 @@ class PolicyService(AuthorizedService):
     async def _granted_for(self, *requests: Operation | ReadRequest) -> Grants:
         """Return the permissions that the token lacks for these requests, and that the agent grants.
 
-        Only the claimant of the last request is sent to the agent. So each earlier request must have the same claimant,
-        or none.
+        The agent is told only one claimant (the name that the client gives itself), which comes from the last request.
+        So each earlier request must have the same claimant, or none.
 
         Raises:
             Refusal: ``unavailable`` if the agent or the leader does not respond; ``forbidden`` if the token lacks more

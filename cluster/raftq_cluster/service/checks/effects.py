@@ -45,7 +45,8 @@ class Effects(NamedTuple):
             operation names a task only by its id. Unless the client has these permissions on all queues, its grants
             go into the log, and the state machine checks them (``core.handlers.authorization``).
         stores_data: whether the operation can increase the storage that a prefix uses.
-        stores_keys: whether the operation can add records other than its own key to the table of idempotency keys.
+        stores_keys: whether the operation can add extra records to the table of idempotency keys, such as a record that
+            a signal was delivered. The operation's own idempotency key does not count.
     """
 
     needs: Callable[[Any, Grants], Iterable[Need]]

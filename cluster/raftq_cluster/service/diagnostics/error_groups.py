@@ -1,8 +1,8 @@
 """Group errors by the line of code that raised them, so that ``task_problems`` reports each bug only once.
 
-The store already groups failed tasks by their error message, with variable parts masked. If the masking misses a part,
-such as a name, one bug appears as many errors. This module merges such errors. For each error, it takes the newest task
-and finds the line of code in that task's Python traceback.
+The ``Failures`` query already groups failed tasks by their error message, with variable parts masked. If the masking
+misses a part, such as a name, one bug appears as many errors. This module merges such errors. For each error, it takes
+the newest task and finds the line of code in that task's Python traceback.
 
 A workflow step that will be retried has no traceback, so its errors are grouped by step name and exception type. Any
 other error without a traceback forms its own group.

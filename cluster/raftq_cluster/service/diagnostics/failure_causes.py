@@ -41,12 +41,16 @@ MAX_FIELDS: Final = 100
 # A field of a task's value is ignored if its text has more characters than this.
 MAX_TEXT: Final = 200
 MAX_TRAITS: Final = 5
-MIN_TASKS: Final = 3  # with fewer failed tasks, no trait is reported
-MIN_SHARED: Final = 0.5  # a trait is reported only if this fraction of failed tasks has it
-# A trait must be this much more frequent among the failed tasks than among the other tasks, because a trait that all
-# tasks have explains nothing.
+# A trait is a property that failed tasks share, such as their worker. Traits are reported only if there are at least
+# this many failed tasks.
+MIN_TASKS: Final = 3
+# A trait is reported only if at least this fraction of the failed tasks has it.
+MIN_SHARED: Final = 0.5
+# A trait that all tasks have explains nothing. So its frequency among the failed tasks, minus its frequency among the
+# other tasks, must exceed this value.
 MIN_EXCESS: Final = 0.2
-MAX_P_VALUE: Final = 0.01  # the significance level (p-value) that a trait must reach
+# That difference must also be statistically significant: its p-value must be at most this.
+MAX_P_VALUE: Final = 0.01
 
 
 class Trait(NamedTuple):

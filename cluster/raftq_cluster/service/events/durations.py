@@ -30,7 +30,8 @@ QUARTERS: Final = 4
 # About 35 years. Longer durations are clamped to this.
 LONGEST_MS: Final = 2**40 - 1
 BUCKETS_PER_DOUBLING: Final = 8
-# A duration's bucket is determined by its magnitude and by this many of its most significant bits.
+# Durations are counted in histogram buckets. Two durations share a bucket if they have the same bit length, and agree
+# in this many leading bits.
 _KEPT_BITS: Final = BUCKETS_PER_DOUBLING.bit_length()
 
 

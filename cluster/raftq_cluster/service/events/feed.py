@@ -16,8 +16,9 @@ from raftq_cluster.service.events.window import EventWindow
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import refusal_of
 
-RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
-# The most rereads of watched tasks per second. With many watchers, ``RECHECK_S`` is stretched to stay within this rate.
+# A caller that waits for a task to change reads the task again after this long, in case this node has missed an event.
+RECHECK_S: Final = 5.0
+# The most such reads per second, for all callers together. If many callers wait, each waits longer than ``RECHECK_S``.
 MAX_RECHECKS_PER_S: Final = 200
 _id_of = itemgetter(2)  # gets the task id from an event, which is a plain tuple
 

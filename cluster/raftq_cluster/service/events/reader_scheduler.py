@@ -8,7 +8,8 @@ from typing import Final
 
 # All event readers together may use this fraction of a CPU core. If they need more, they fall behind.
 MAX_CPU_FRACTION: Final = 0.1
-# Readers may exceed that fraction briefly: they may spend their CPU budget this many seconds in advance.
+# Readers may exceed that fraction briefly. They pause only after they have also used up the CPU budget of the next
+# ``BURST_S`` seconds.
 BURST_S: Final = 1.0
 
 

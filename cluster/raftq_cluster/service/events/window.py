@@ -36,7 +36,8 @@ DROPPED_PART: Final = 16
 # 1/RESERVED_PART of the window is divided fairly among the queue prefixes. A prefix that stays within its share keeps
 # its events when a busier prefix fills the window.
 RESERVED_PART: Final = 4
-# The most prefixes for which the window remembers the last dropped event.
+# The window remembers the last dropped event of each queue prefix, to know how far back a reader of that prefix can go.
+# It does so for at most this many prefixes.
 MAX_TRACKED_PREFIXES: Final = 256
 # An event number higher than any real one, for a cursor at the very end of a log entry.
 _AFTER_ALL_EVENTS: Final = 999_999_999

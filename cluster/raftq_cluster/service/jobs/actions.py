@@ -62,7 +62,8 @@ BATCH_TASKS: Final = 200
 _BATCH_STEPS: Final = 100
 _BATCH_BYTES: Final = 2**20  # a batch is also submitted when its new job headers reach this size
 _KEY_BYTES: Final = 16
-# ``rules.probe`` needs a task id. This placeholder is used if no task has the key that the request names.
+# ``rules.probe`` builds a modification that always fails, but it still needs a task id. This placeholder is used if the
+# request selects a task by ``key``, and no task has that key.
 _NO_TASK: Final = "-"
 # These errors are reported in the result of the affected task, and the request continues with the other tasks. But if
 # the request ends up changing no task, ``forbidden`` and ``store_full`` fail the whole request.

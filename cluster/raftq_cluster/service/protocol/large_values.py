@@ -32,8 +32,8 @@ _VALUE_FIELDS: Final = ("value", "value_b64", "job_header", "result")
 _PART_LISTS: Final = (
     "inserts", "changes", "deletes", "completions", "appends", "doc_inserts", "doc_changes",
 )  # fmt: skip
-# The size limit ``max_envelope_bytes`` exempts a request's values, but only in the first ``_COUNTED_PARTS`` items of
-# each list. Later items count against the limit with their full size.
+# ``max_envelope_bytes`` limits the size of a request without its values. Values are measured and subtracted only for
+# the first ``_COUNTED_PARTS`` items of each list. Later items count against the limit with their full size.
 _COUNTED_PARTS: Final = 1_000
 
 NO_ROOM: Final = NotDone(

@@ -24,8 +24,8 @@ BATCH_ROWS: Final = 1_000
 # Data up to this size is decoded on the event loop, because that takes a few milliseconds at most.
 QUICK_BYTES: Final = 16 * 1024
 CHUNK_BYTES: Final = 256 * 1024
-# The upper limit for the estimated size of a reply. The function ``encoded`` bases its estimate on the reply's first
-# items, so one large first item can make the estimate a thousand times too high.
+# ``encoded`` estimates a reply's size from its first items, and reserves that much of the client's memory quota. One
+# large first item can make the estimate a thousand times too high, so the estimate is capped at this size.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
 
 

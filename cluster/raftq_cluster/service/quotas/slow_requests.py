@@ -72,7 +72,7 @@ class FairScheduler:
 
     @asynccontextmanager
     async def hold_slot(self, tenant: str) -> AsyncIterator[None]:
-        """Wait for a slot, and count the request as in progress until the context exits."""
+        """Wait for the tenant's turn to start a slow request. Count it as in progress until the context exits."""
         await self.wait_for_slot(tenant)
         self.began(tenant)
         try:

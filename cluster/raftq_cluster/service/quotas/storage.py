@@ -33,11 +33,12 @@ from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixC
 from raftq_cluster.service.checks.effects import EFFECTS
 from raftq_cluster.service.limits import Limits
 
-# Work in progress may exceed ``max_stored_bytes`` and ``max_database_bytes`` by up to a quarter, so that it can finish.
+# New work is refused once the stored data reaches ``max_stored_bytes`` or ``max_database_bytes``. Tasks in progress may
+# still store data, up to a quarter beyond these limits, so that they can finish.
 HEADROOM_DIVISOR: Final = 4
 # How long the node shows a warning after a quota has refused an operation.
 WARNING_MS: Final = 60_000
-# Idempotency keys may use this much memory even if ``max_stored_bytes`` is lower.
+# The memory limit for idempotency keys is ``max_stored_bytes`` or this value, whichever is larger.
 MIN_KEY_BYTES: Final = 256 * 2**20
 # A cap is a fixed storage limit for one queue prefix. If there are at most this many caps, an operation's header
 # carries all of them. Otherwise it carries only the caps of the prefixes that the operation writes to.

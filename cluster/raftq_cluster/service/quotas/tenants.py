@@ -72,7 +72,7 @@ class Quota:
         return left_by_others * numerator // denominator if held else left_by_others
 
     def has_capacity(self, tenant: str) -> bool:
-        """Return whether a tenant is below its limit, or holds nothing (even if no capacity is left)."""
+        """Return whether a tenant is below its limit. Always return True if the tenant uses none of the resource."""
         # Skip the lookup if no tenant holds anything.
         held = self._by_tenant.get(tenant) if self.used else None
         return not held or held < self.limit_for(tenant)

@@ -3,7 +3,7 @@
 The leader claims a batch of due schedules, and submits one modification for each. That modification atomically inserts
 the run and stores the next due time, and only if the schedule is unchanged since the claim. So a failover can neither
 lose nor repeat a run. With PostgreSQL, every node does this, and the claims divide the work. If a node dies, its batch
-is late by ``LEASE_MS``.
+can be claimed again only when the lease expires, so those runs are late by ``LEASE_MS``.
 
 Runs are enqueued without a token, but count against the storage quota of their queue prefix. If a run is refused, or
 this node cannot read a schedule, the error is stored in the schedule, which is tried again later. While the store is

@@ -22,7 +22,8 @@ _Times = tuple[str, str, int, int | None, int | None]
 _times_of: Final = attrgetter("schedule", "timezone", "jitter_ms", "start", "end")
 _run_fields_of: Final = attrgetter("arguments", "meta", "keep_ms", "expires_ms", "history")
 # Matches the names of the tracing headers of W3C Trace Context, Zipkin, Jaeger, OpenTracing, Sentry, Datadog, AWS and
-# Google Cloud. These headers are ignored when two schedules are compared.
+# Google Cloud. These headers differ each time that a program sets a schedule, so they are ignored when two schedules
+# are compared.
 _TRACE_HEADER: Final = re.compile(
     r"traceparent|tracestate|b3|x-b3-.*|uber-trace-id|ot-tracer-.*|sentry-trace|x-datadog-.*"
     r"|x-amzn-trace-id|x-cloud-trace-context",

@@ -1,5 +1,7 @@
 """List the workflows of one shard: those in the store, and those that only the job history still has.
 
+The *store* is the backend's current state. It has the workflows that still exist as tasks.
+
 Both sources are sorted by a workflow's *position*, the pair ``(created, id)``, which never changes. A cursor is such a
 position, so it works on every node and shard.
 
@@ -119,7 +121,7 @@ async def _reader_of(client: ServiceApi, path: str) -> ServiceApi:
 
     An external policy agent can grant permissions to a client, but history queries do not consult that agent. So this
     function consults it, by calling ``client.allows``, and gives the granted permissions to the returned service.
-    Return ``client`` unchanged unless ``path`` is a function that the client may read.
+    This happens only if ``path`` can name a function and the client may read it. Otherwise ``client`` is returned.
     """
     if not (may_be_function(path) and await client.allows(permissions.READ, path)):
         return client
@@ -134,7 +136,7 @@ async def _stored(
     functions: Sequence[str],
     before: Position,
 ) -> WorkflowsReply:
-    """Return a page of the workflows in the store."""
+    """Return a page of the workflows that still exist as tasks. The job history is not read."""
     signal = request.signal or ""
     query = queries.Workflows(
         tuple(functions),

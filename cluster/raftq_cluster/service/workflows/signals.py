@@ -127,8 +127,9 @@ class _Sender:
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
         self._digest = self.event.digest()
-        # The value of ``inbox.end`` at the first read of the workflow's inbox after the signal was sent. If the signal
-        # entered the inbox, it lies before this position. So it has left once ``inbox.start`` reaches this position.
+        # The value of ``inbox.end`` when the workflow's inbox was first read after the signal was sent. If the signal
+        # entered the inbox, it was stored before this position. So when ``inbox.start`` reaches this position, the
+        # signal is no longer in the inbox.
         self._inbox_end: int | None = None
 
     def tell(self, outcome: _Delivery | Exception) -> None:

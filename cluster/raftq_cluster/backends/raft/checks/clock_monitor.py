@@ -60,7 +60,8 @@ class ClockMonitor:
         self._monotonic = monotonic
         self._max_skew_ms = max_skew_ms
         self._offsets = ClockOffsets(me, max_skew_ms)
-        self.latest = ClockStates({}, {})  # the result of the last tick, for status reports
+        # The clocks' states at the last ``tick``, for status reports.
+        self.latest = ClockStates({}, {})
         # Set while log time is far from the wall clock, so that the error is logged only once.
         self._is_log_time_wrong = False
         # True once this node has been the leader, or has adopted a log time that came from a leader.

@@ -179,7 +179,7 @@ class ClockOffsets:
         self._readings.pop(peer, None)
 
     def is_established(self, peer: str) -> bool:
-        """Return whether the peer got its log time from a leader, directly or not, according to its last reading."""
+        """Return whether the peer last reported a log time that came from a leader, directly or through other peers."""
         return peer in self._readings and self._readings[peer].is_established
 
     def log_us_of(self, peer: str, now: LocalClock) -> tuple[int, int] | None:

@@ -48,7 +48,7 @@ MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
 # No digest is calculated for a ``Verify`` entry older than this. Such an entry is only being replayed from the log, so
 # nobody waits for the result.
 STALE_MS: Final = 60_000
-# How long to wait for missing digests when the known ones differ and none has a majority.
+# If the digests received so far differ and none has a majority, this node waits this long for the missing digests.
 DECIDE_S: Final = 30.0
 # How long ``report`` waits for pending digests, so that a caller can long-poll it.
 REPORT_S: Final = 1.0

@@ -34,8 +34,8 @@ SEND_IDLE_S: Final = 1.0
 # at most one inquiry in this time.
 INQUIRY_S: Final = 1.0
 # How long to wait for the hash of a voter that is connected but has not replied yet. This is longer than ``INQUIRY_S``,
-# because a missing reply can do harm: if no hash has a majority, the leader's hash counts as correct. A healthy node
-# would then stop even if it is the leader that has diverged.
+# because a missing reply can leave every hash short of a majority. The leader's hash then counts as correct. So if the
+# leader has diverged, a healthy node would conclude that its own state is wrong, and stop.
 SLOW_VOTER_S: Final = 5.0
 
 

@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
-# How often the peers' log positions are saved to disk. The seconds are counted as calls of ``tick``.
+# How often the peers' log positions are saved to disk. Each call of ``tick`` counts as one second.
 SAVE_EVERY_S: Final = 10
 
 

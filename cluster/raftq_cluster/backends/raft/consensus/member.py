@@ -312,7 +312,10 @@ class Consensus:
         return 0 if progress is None else progress.round
 
     def _send_ack(self) -> None:
-        """Acknowledge the entries that are verified and on disk, if there are new ones or the leader awaits a reply."""
+        """Acknowledge the entries that are on disk and are known to match the leader's log.
+
+        The acknowledgement is sent only if it covers new entries, or if the leader awaits a reply.
+        """
         log = self._log
         append = self._last_append
         if append is None or append.term != self.core.term or not log.vote_is_durable:

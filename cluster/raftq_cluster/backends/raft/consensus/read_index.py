@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 
-# A follower retries a request after this long, because it may have been lost or reached a former leader.
+# A follower retries after this long without a reply, because its request may have been lost or sent to a former leader.
 RETRY_S: Final = 0.2
 MAX_READ_REQUESTS: Final = 10_000  # the most requests that a leader queues for its next round
 # Used in place of a peer id in the requests that the leader makes for its own reads.

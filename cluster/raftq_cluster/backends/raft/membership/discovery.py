@@ -61,7 +61,7 @@ class PeerDiscovery:
         self._fail = fail
         self._on_peers_changed = on_peers_changed
         self._leaderless_s = 0  # seconds without a leader, since the last search began
-        # Whether no leader was known at the last tick.
+        # True if this node had no leader at the last call of ``tick``.
         self._is_leaderless = False
         self._task: asyncio.Task[None] | None = None  # the running search
         # The addresses from ``--join``. Each search asks the nodes at these addresses, as well as the members. Empty if

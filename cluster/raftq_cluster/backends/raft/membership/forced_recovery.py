@@ -48,7 +48,8 @@ class Survivor(NamedTuple):
     members: Members
     term: int  # the term of the last log entry
     state: Applier
-    # The store is already closed. It is kept because ``state`` refers to its value files.
+    # The node's old log, snapshots and value files. This ``Store`` is already closed. It is kept because ``state``
+    # refers to its value files, which ``_write_store`` copies.
     store: Store
 
     @property

@@ -306,7 +306,7 @@ class LocalProposals:
         self._requeue([proposal for proposal in proposals if proposal.number in self._sent])
 
     def _requeue(self, proposals: Sequence[Proposal]) -> None:
-        """Move sent proposals to the front of the waiting ones, keeping their order."""
+        """Move sent proposals back to the front of ``_waiting``, in the same order, so that they are sent again."""
         for proposal in reversed(proposals):
             del self._sent[proposal.number]
             proposal.sent_term = 0

@@ -67,7 +67,9 @@ CHEAP_BYTES_PER_OPERATION: Final = 400
 # happen too often: the snapshot is then small, but takes no less work to write. In that case, the log may grow to this
 # multiple of the snapshot's size, or to the total size of those values, whichever is less.
 MAX_LOG_RATIO: Final = 8
-# A snapshot is due when it might free 1/RECLAIM_RATIO of the bytes in value files.
+# A value file can be deleted only after a snapshot has shown that no task refers to it. So a snapshot is also due when
+# it might free at least 1/RECLAIM_RATIO of the bytes in value files. ``_can_free_value_files`` also requires a minimum
+# number of bytes, and lowers the threshold when the disk is nearly full.
 RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
@@ -84,8 +86,8 @@ RETRY_S: Final = 30.0
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
 # Each task reserves this much disk space, so that it can be finished on a full disk. Finishing a task uses space before
-# it frees any: it adds two idempotency keys (claim and modify), each stored in two snapshots. The total reserve is
-# capped at ``MAX_KEY_BYTES``.
+# it frees any: the claim request and the modify request each add an idempotency key, and each key is stored in two
+# snapshots. The total reserve is capped at ``MAX_KEY_BYTES``, the memory limit for all idempotency keys.
 DRAIN_BYTES: Final = 400
 # The real size of a snapshot is used to correct later size estimates, but only if its estimate was at least this large.
 # Smaller snapshots are not representative.

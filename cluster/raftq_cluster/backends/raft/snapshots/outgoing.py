@@ -23,7 +23,8 @@ from raftq_cluster.core.tables.task_logs import describe_value
 _log: Final = logging.getLogger(__name__)
 
 # The buffer keeps this many bytes before and after the range that was last requested. This must exceed the sender's
-# limit on unacknowledged bytes. Otherwise a resend would reread the file from its start.
+# limit on unacknowledged bytes. Otherwise a resend could need bytes that have left the buffer, and the snapshot file
+# would have to be reread from its start.
 MARGIN_BYTES: Final = 2 << 20
 # If a value cannot be read from disk, the transfer waits this long before it tries again.
 RETRY_S: Final = 2.0

@@ -31,8 +31,9 @@ CHUNK_BYTES: Final = 256 << 10
 WINDOW_BYTES: Final = 4 * CHUNK_BYTES
 # After a transfer has been idle this long, one byte is resent, so that the follower reports how much it has received.
 RESEND_S: Final = 0.3
-# A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
-# holds back log compaction, and it switches to the newest snapshot, which may be smaller.
+# A transfer is stalled after this long without progress, for example because the peer's disk is full. The log then no
+# longer has to keep the entries that the peer needs after the snapshot. The sender also switches to the newest
+# snapshot, which may be smaller.
 STALLED_S: Final = 10.0
 # A follower acknowledges the last byte only after it has loaded the snapshot. The sender allows extra time for that,
 # assuming that the follower loads at least this fast.
@@ -103,7 +104,10 @@ class SnapshotSender:
         return min((stream.reader.info.index for stream in moving), default=None)
 
     def begin_or_continue(self, peer: str, term: int) -> None:
-        """Start a transfer to a peer, or probe the peer if its transfer is idle. Cheap enough to call very often."""
+        """Start a transfer to a peer. If an existing transfer is idle, resend one byte to get an acknowledgement.
+
+        This method is cheap enough to call very often.
+        """
         if self._monotonic() < self._not_before_s:
             return
         try:

@@ -22,7 +22,7 @@ _BLOCK_BYTES: Final = 4096
 _COPIES: Final = 2
 _SLOTS: Final = 2
 _SLOT_BYTES: Final = _COPIES * _BLOCK_BYTES
-# Fields: magic, sequence, term, length of the name plus 1 (0 means no vote), name.
+# Fields: magic, sequence, term, length of ``voted_for`` plus 1 (0 means no vote), ``voted_for``.
 _STATE: Final = Struct(f"<8sQQB{MAX_NAME_BYTES}s")
 _CRC: Final = Struct("<I")
 _MAGIC: Final = b"RAFTQVT1"
@@ -51,7 +51,10 @@ class HardStateFile:
         self._durable = self._syncing = state
         self._take_write_number = take_write_number
         self.number = 0
-        """The store-wide sequence number of the last change to the term or vote; 0 if there was none."""
+        """The sequence number of the last change to the term or vote; 0 if there was none.
+
+        Changes to the log take their numbers from the same counter.
+        """
         self.term = state.term
         """The current term, durable or not."""
         self.voted_for = state.voted_for

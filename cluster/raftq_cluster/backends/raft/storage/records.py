@@ -27,7 +27,7 @@ MAGIC: Final = b"rqL"
 _SEGMENT_MAGIC: Final = b"RAFTQLOG"
 _CRC: Final = Struct("<I")
 _FIELDS: Final = Struct("<3sBIQQI")  # magic, kind, body bytes, index, term, CRC of the body
-_SEGMENT: Final = Struct("<8sIQQQQ")  # magic, version, number, base index, base term, previous end
+_SEGMENT: Final = Struct("<8sIQQQQ")  # magic, version, and the fields of ``SegmentHeader``
 _MARK_BODY: Final = Struct("<QQ")  # the number of the log's lowest segment, and the commit index
 
 SEGMENT_HEADER_BYTES: Final = _SEGMENT.size + _CRC.size

@@ -31,7 +31,7 @@ VERSION: Final = 1
 MAX_CHUNK_BYTES: Final = 72 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
 MAX_CONFIG_BYTES: Final = 1 << 20
-"""Size limit of the config in a snapshot's header."""
+"""Size limit of the config (the member list and the log format) at the start of a snapshot."""
 LOG_RESERVE_BYTES: Final = SEGMENT_BYTES
 """Disk space that a received snapshot must leave free, so that the log can continue in a new segment."""
 

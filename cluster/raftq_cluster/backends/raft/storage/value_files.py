@@ -31,8 +31,8 @@ from raftq_cluster.backends.raft.storage.files import File, Files
 from raftq_cluster.backends.values.references import is_value_of
 from raftq_cluster.core.stored_value import Stored, start_of
 
-# A value file takes no more values once it has reached this size. Small files can be deleted sooner, and take less
-# memory to write.
+# A value file takes no more values once it has reached this size. A file is deleted only when none of its values is in
+# use, so a small file can be deleted sooner. It also takes less memory to write.
 MAX_FILE_BYTES: Final = 4 << 20
 MAX_OPEN_FILES: Final = 32  # files that stay open for ``read_cached``
 _SUFFIX: Final = ".val"

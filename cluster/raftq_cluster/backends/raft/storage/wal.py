@@ -1,8 +1,9 @@
 """The log on disk and in memory. The Raft core appends to it and reads from it.
 
-Each change is buffered and gets a *write number*, from a counter that orders all writes of the store. ``begin_sync``
-writes the buffer and returns the files to sync. The changes are durable only after ``end_sync`` has reported that these
-files are synced. The WAL knows terms and log indexes, but does not interpret entries. Source: Raft, section 5.3.
+Each change is buffered and gets a *write number*, from a counter that orders all changes to the log, term and vote.
+``begin_sync`` writes the buffer and returns the files to sync. The changes are durable only after ``end_sync`` has
+reported that these files are synced. The WAL knows terms and log indexes, but does not interpret entries.
+Source: Raft, section 5.3.
 
 The log is stored in numbered files, the segments. Besides entries they hold MARK records, which say how far the log
 is synced and committed, and which segment is its lowest one (the *floor*). ``records`` has the format.
@@ -94,10 +95,10 @@ class WriteAheadLog:
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the WAL changes them."""
         self._writer = writer
-        # Returns the next *write number*: a sequence number that orders all writes of the store.
+        # Returns the next *write number*: a sequence number that orders all changes to the log, term and vote.
         self._take_write_number = take_write_number
         self.last_number = 0
-        """The store-wide sequence number of the last change to the log; 0 if unchanged since it was opened."""
+        """The write number of the last change to the log; 0 if the log is unchanged since it was opened."""
         # The numbers of the segments that are no longer needed and await deletion, ascending.
         self._obsolete_segments: list[int] = []
         # The write number of each entry after ``durable_index``, in log order. When a sync completes, ``end_sync``

@@ -120,7 +120,7 @@ def _check_nothing_lost(
     floor: int,
     synced: Position,
 ) -> None:
-    """Raise ``CorruptError`` if segment ``floor`` or a later one is corrupt, or synced data is missing."""
+    """Raise ``CorruptError`` if synced data is missing, or a segment numbered ``floor`` or higher is corrupt."""
     current = [scan for scan in scans if scan.number >= floor]
     for scan in current:
         if scan.damage == "corrupt":

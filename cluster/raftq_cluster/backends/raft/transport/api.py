@@ -138,7 +138,8 @@ class Network(Protocol):
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         """Keep a connection to each of these members (id -> ``HOST:PORT``), and close those to other nodes.
 
-        Connections from nodes that are no longer admitted are closed too. Failed attempts to connect are retried.
+        A connection from any other node is closed too, if ``PeerCallbacks.check_membership`` now refuses that node.
+        Failed attempts to connect are retried.
         """
         ...
 

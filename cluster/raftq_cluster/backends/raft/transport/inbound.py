@@ -331,4 +331,4 @@ class InboundConnection(asyncio.Protocol):
 
 
 def _ignore_frame(_frame: bytes) -> None:
-    """Ignore a frame that arrives after the connection was closed or handed over."""
+    """Ignore a frame that arrives after the connection was closed, or handed over to the shard protocol."""

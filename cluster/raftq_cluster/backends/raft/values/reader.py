@@ -2,7 +2,8 @@
 
 Values in the page cache are read at once, and all others in a thread. A value that is missing or fails its CRC is
 requested from the other members by id, length and CRC, and written back in place. If no member has it, it is
-listed in ``damaged`` and requested again every ``RETRY_TICKS``, until it is repaired or its task is gone.
+listed in ``damaged`` and requested again every ``RETRY_TICKS`` calls of ``tick``, until it is repaired or its task is
+gone.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ MAX_CACHED_BYTES: Final = 1 << 20
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
 RETRY_TICKS: Final = 10
-# Damaged values are retried in batches of this many, because a whole batch is held in memory.
+# At most this many damaged values are read or repaired together, because all of them are then in memory at once.
 MAX_RETRIED: Final = 32
 
 Fetch: TypeAlias = Callable[[Sequence[Reference]], Awaitable[Loaded]]
@@ -57,7 +58,8 @@ class ValueReader(ValueSource):
         self._in_thread = in_thread
         self._fetch = fetch
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        # If a read fails for lack of file descriptors, this holds its first reference, so that ``tick`` can try again.
+        # The first reference of the last read that failed for lack of file descriptors. ``tick`` reads that value
+        # again, to find out whether descriptors are available.
         self._unread: Sequence[Reference] = ()
         self._ticks = 0
         self._is_retrying = False
