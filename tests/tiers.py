@@ -20,6 +20,7 @@ FOLDERS: Final = (
 EXCLUDED: Final = (
     "tests/unit/adapters/",
     "tests/unit/cli/test_cli_schema_of_values.py",
+    "tests/unit/config/test_passwords_in_settings.py",
     "tests/unit/raft/transport/test_transport_authentication.py",
     "tests/unit/raft/transport/test_transport_network.py",
     "tests/unit/raft/transport/test_transport_shards.py",
