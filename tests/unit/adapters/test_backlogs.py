@@ -2,6 +2,7 @@
 
 import gzip
 import sqlite3
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -21,6 +22,7 @@ from rq.job import JobStatus
 from rq.rate_limit import RateLimit
 from tests.support.apps import imported_jobs
 from tests.support.client.backlog_import import run_import
+from tests.support.client.raftq_command import Opened, invoke
 
 import raftq
 from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_results, tables
@@ -398,3 +400,9 @@ def test_import_items_starts_the_expiry_of_an_overdue_task_again(client) -> None
     overdue = PendingTask("old", raftq.Insert("q", at=1_000, expires="1m"))
     import_items(client, [overdue], {}, Counter())
     assert len(client.claim("q")) == 1
+
+
+def test_import_celery_says_what_to_install_without_kombu(cluster, monkeypatch):
+    monkeypatch.setitem(sys.modules, "kombu", None)
+    ran = invoke(Opened(cluster), "import", "celery", "redis://127.0.0.1:1")
+    assert "pip install 'raftq[celery]'" in ran.err

@@ -94,6 +94,10 @@ def celery(
     if management and "@" in management:
         raise click.UsageError("--management takes no user: it uses the credentials of BROKER_URL")
 
+    from raftq.adapters.backlogs.importer import import_driver
+
+    import_driver("kombu", "raftq[celery]")  # the modules below need it
+
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
     from raftq.adapters.celery.layout import parse_location
