@@ -3,8 +3,9 @@
 Each append states the worker's claim, and the position at which the worker expects the journal to end. So the node
 refuses the append if the worker has lost its lease, or if the cluster was restored from a backup.
 
-The last entry of a claim is sent with the commit that ends the claim. If the node refuses that commit, the entry is
-sent again alone, so that no step result is lost. The next claim then retries the rest of the commit.
+The worker sends its last entry with the *commit*: the modify request that finishes or releases the task. If the node
+refuses the commit, the worker appends the entry alone, so that no step result is lost. The worker that claims the task
+next retries the commit's other changes.
 """
 
 import asyncio

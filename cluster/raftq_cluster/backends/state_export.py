@@ -38,7 +38,7 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     """Yield the records of the current state, in short lists. Close the generator if you stop early.
 
     If ``prefix`` is given, yield only the records under that name prefix, to move them to another shard. This shard
-    must already refuse client requests for the prefix (see ``core/handlers/fencing``).
+    must already refuse clients' writes to the prefix (see ``core/handlers/fencing``).
 
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now. Also raised at the end of the export if

@@ -212,7 +212,7 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     pool: str = DEFAULT_POOL
     timeout_ms: int = 0
     external: bool = False
-    """Whether the record comes from a declaration with ``external=True``, not from the function's implementation."""
+    """Whether the record comes from a stub, which only declares a function that another program implements."""
     versions: CodeVersions | None = None
     stored: dict[str, Any] = {}
     """The queue settings that a worker has last written. If the queue has another value, an operator has changed it."""

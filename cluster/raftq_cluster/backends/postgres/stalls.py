@@ -14,7 +14,8 @@ from typing import Final
 STALL_S: Final = 1.0
 # The higher threshold, which applies after repeated stalls. It equals the request timeout.
 LONG_STALL_S: Final = 5.0
-# Once stalls have extended one grace period this many times, the threshold is ``LONG_STALL_S`` until that period ends.
+# Once stalls have started or extended the leases' current grace period this many times, the threshold is
+# ``LONG_STALL_S`` until that period ends.
 MAX_EXTENSIONS: Final = 3
 
 

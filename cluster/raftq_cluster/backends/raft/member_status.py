@@ -27,7 +27,8 @@ from raftq_cluster.version import VERSION
 
 T = TypeVar("T")
 
-# Each member reports the newest log format that it can read. A format upgrade ignores reports older than this.
+# Each member reports the newest log format that it can read. A format upgrade is refused if any member's last report is
+# older than this.
 MAX_REPORT_AGE_S: Final = 3.0
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
 # A disconnected member counts as lost after this long without a report: long enough to ignore a brief reconnect, short

@@ -97,8 +97,7 @@ class Consensus:
         # Whether to send an ack once all entries are on disk, even if the match index is unchanged.
         self._is_ack_owed = False
         self._acked_read_round = 0  # the last ReadIndex round that this node has acknowledged
-        # The highest committed index up to which this log is known to match the leader's. It is kept across terms. The
-        # entries up to this index may not be on this node's disk yet.
+        # The highest committed index up to which this log is known to match the leader's. It is kept across terms.
         self._verified_commit = 0
         self.handlers: Final = self._handler_table()
 

@@ -29,7 +29,7 @@ MAX_CACHED_BYTES: Final = 1 << 20
 DESCRIPTOR_TRIES: Final = 100
 DESCRIPTOR_RETRY_S: Final = 0.1
 RETRY_TICKS: Final = 10
-# At most this many damaged values are read or repaired together, because all of them are then in memory at once.
+# ``_retry`` reads damaged values again in batches of at most this many, because a whole batch is in memory at once.
 MAX_RETRIED: Final = 32
 
 Fetch: TypeAlias = Callable[[Sequence[Reference]], Awaitable[Loaded]]
