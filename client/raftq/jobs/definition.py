@@ -7,7 +7,6 @@ The protocols let low-level modules use high-level classes without importing the
 :class:`JobDefinition`, ``App`` implements :class:`JobApp`, and ``Run`` implements :class:`ActiveRun`.
 """
 
-import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
@@ -59,28 +58,27 @@ class AppState:
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
         self._timeout_s = timeout_s
-        self._lock = threading.RLock()  # so that only one thread creates the client
-        self._client = nodes if isinstance(nodes, Client) else None
+        # The first one is the app's client. Threads that race may add more, which never connect. A lock would prevent
+        # that, but a forked child could inherit it while it is held.
+        self._clients = [nodes] if isinstance(nodes, Client) else []
 
     @property
     def client(self) -> Client:
         if (in_memory := self.in_memory) is not None:
             return in_memory.client
-        with self._lock:
-            if self._client is None:
-                assert not isinstance(self.nodes, Client)
-                self._client = Client(self.nodes, timeout=self._timeout_s)
-            return self._client
+        if not self._clients:
+            assert not isinstance(self.nodes, Client)
+            self._clients.append(Client(self.nodes, timeout=self._timeout_s))
+        return self._clients[0]
 
     @client.setter
     def client(self, client: Client) -> None:
-        self._client = client
+        self._clients = [client]
 
     def adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
-        with self._lock:
-            if self._client is None and self.nodes is None and self.in_memory is None:
-                self._client = client
+        if not self._clients and self.nodes is None and self.in_memory is None:
+            self._clients.append(client)
 
 
 class JobApp(Protocol):

@@ -38,7 +38,8 @@ class Resource(Generic[T]):
     def __init__(self, function: Callable[[], Iterator[T]]) -> None:
         self._open = contextmanager(function)
         self._name = getattr(function, "__name__", "")
-        self._lock = threading.Lock()  # held while a thread opens the resource
+        # Held while a thread opens the resource. Each process has its own, because a fork does not copy that thread.
+        self._locks: dict[int, threading.Lock] = {}
         # The open resource, keyed by process id, because a forked process must neither use nor close the resource of
         # its parent process.
         self._opened: dict[int, tuple[T, ExitStack, Context]] = {}
@@ -60,6 +61,10 @@ class Resource(Generic[T]):
             if errors:
                 raise errors.pop()
         return opened[0]
+
+    @property
+    def _lock(self) -> threading.Lock:
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def _try_to_open(self, errors: list[BaseException]) -> None:
         """Open the resource, unless another thread is doing so. Add a failure to ``errors``."""
