@@ -1,8 +1,9 @@
 // The public calls. Each only translates its options into a request: the node applies the rules of jobs.
-import { createHash, randomUUID } from "node:crypto";
+import { createHash } from "node:crypto";
 import { hostname } from "node:os";
 import { hasCode, RaftqError } from "./errors.ts";
 import { CALL, checkOptions, checkSelectors, INSERT, SCHEDULE, SIGNAL } from "./options.ts";
+import { randomId } from "./random.ts";
 import type { Fields, Method, PagedPath, Path, Reply } from "./routes.ts";
 import { wholeMs } from "./time.ts";
 import { LONG_POLL_MS, Transport } from "./transport.ts";
@@ -24,7 +25,7 @@ export class Client<App = AnyApp> {
     checkOptions(options, ["token", "tls", "timeoutMs", "claimant"]);
     this.#transport = new Transport(typeof urls === "string" ? urls.split(",") : urls, options);
     const host = hostname().replace(/[^\w.-]/g, "-");
-    this.claimant = options.claimant ?? `${host.slice(0, 40)}.${process.pid}.${randomUUID().slice(0, 8)}`;
+    this.claimant = options.claimant ?? `${host.slice(0, 40)}.${process.pid}.${randomId().slice(0, 8)}`;
   }
 
   /** Enqueues a job of a function such as `/shop/resize`, with its arguments by name. */
@@ -101,7 +102,7 @@ export class Client<App = AnyApp> {
     options: SignalOptions & { waitMs?: number } = {},
   ): Promise<R> {
     checkOptions(options, ["waitMs", ...SIGNAL]);
-    const { idempotencyKey = randomUUID(), waitMs = 30_000 } = options;
+    const { idempotencyKey = randomId(), waitMs = 30_000 } = options;
     const fields: wire.SignalWorkflowRequest = { name, value, wait_ms: wholeMs(Math.max(1, waitMs)) };
     const delivery = await this.#deliver(workflow, key, fields, { ...options, idempotencyKey });
     const { state = delivery.accepted ? "unknown" : "dropped", reason, reply = null } = delivery;

@@ -3,10 +3,10 @@
 // A node gets requests only once it has answered a ping. So a node that is down, silent or untrusted leaves no doubt
 // that nothing was applied. Once an attempt may have been applied, the call can fail only with `outcome_unknown`, or
 // with a refusal that holds for all its attempts.
-import { randomUUID } from "node:crypto";
 import { Endpoint, PING_MS } from "./endpoint.ts";
 import { hasCode, RaftqError } from "./errors.ts";
 import { stringify } from "./json.ts";
+import { randomId } from "./random.ts";
 import type { Method } from "./routes.ts";
 import { abortable, backoffMs, checkRange, sleep } from "./time.ts";
 import type { CallOptions, ClientOptions } from "./types.ts";
@@ -57,7 +57,7 @@ export class Transport {
   async call<R>(method: Method, path: string, fields: object = {}, options: Options = {}): Promise<R> {
     const { signal, timeoutMs = this.timeoutMs, isKeyFresh = !options.idempotencyKey } = options;
     checkRange("timeoutMs", timeoutMs, 1, MAX_TIMEOUT_MS);
-    const key = method === "GET" ? undefined : checkHeader("idempotencyKey", options.idempotencyKey ?? randomUUID());
+    const key = method === "GET" ? undefined : checkHeader("idempotencyKey", options.idempotencyKey ?? randomId());
     let request = encode(method, path, fields);
     const waitUntil = performance.now() + request.waitMs;
     const uploadMs = uploadTimeMs(Buffer.byteLength(request.body ?? ""));
@@ -103,7 +103,7 @@ export class Transport {
     options: CallOptions,
     onOutage?: (error: Error) => void,
   ): Promise<R> {
-    const { signal, idempotencyKey = randomUUID() } = options;
+    const { signal, idempotencyKey = randomId() } = options;
     for (let retries = 0; ; retries++) {
       try {
         const callOptions = { signal, idempotencyKey, isKeyFresh: !retries, waitsForUpload: true };

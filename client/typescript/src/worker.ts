@@ -5,13 +5,13 @@
 //
 // A crash lets the leases of all jobs in the process expire. So a job with several expired leases is a suspect, and
 // runs alone: all workers of the process stop claiming until it has ended, and release further suspects.
-import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { setImmediate } from "node:timers/promises";
 import { checkBackoff } from "./backoff.ts";
 import { batched, serial } from "./batch.ts";
 import { hasCode, RaftqError } from "./errors.ts";
 import { checkOptions, WORK } from "./options.ts";
+import { randomId } from "./random.ts";
 import { Run, type Services } from "./run.ts";
 import { printable } from "./text.ts";
 import { abortable, checkRange, MAX_TIMER_MS, sleep, wholeMs } from "./time.ts";
@@ -108,7 +108,7 @@ export class Worker {
 
   async #claim(limit: number, signal: AbortSignal): Promise<wire.Task[]> {
     const claim = { claimant: this.#claimant, queues: [this.#queue], limit, lease_ms: wholeMs(this.#options.leaseMs) };
-    const idempotencyKey = randomUUID();
+    const idempotencyKey = randomId();
     try {
       const poll = { ...claim, wait_ms: LONG_POLL_MS };
       return (await this.#post<wire.ClaimReply>("/v1/claim", poll, signal, idempotencyKey)).tasks;
