@@ -311,7 +311,8 @@ class AsyncFlow(BaseFlow):
     """The first argument of an ``async def`` workflow.
 
     ``step``, ``child``, ``enqueue`` and the sleeps return futures, which begin even if you do not await them. Use them
-    with plain asyncio: ``gather``, ``wait``, ``timeout``, ``TaskGroup``.
+    with plain asyncio: ``gather``, ``wait``, ``timeout``. ``TaskGroup`` takes only coroutines, so await the future in
+    an ``async def`` function, and pass a call of that function.
     """
 
     def __init__(
@@ -365,7 +366,7 @@ class AsyncFlow(BaseFlow):
         copies = {}
         objects = values.captured_by(function)
         for name, value in named.items():
-            shown[name] = value if type(value) in _SCALARS else to_json_types(value)
+            shown[name] = value if type(value) in _SCALARS else values.comparable(value)
             if shown[name] is NOT_JSON:
                 shown[name] = values.label_of(value)
                 objects.append(value)
@@ -432,10 +433,12 @@ class AsyncFlow(BaseFlow):
         job, insert = prepare(function, args, kwargs)
         if ref_of(job).waits_for_key():
             raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
-        shown = cast(dict[str, Any], insert.value)
+        encoded = cast(dict[str, Any], insert.value)
         # Check only that the arguments are valid JSON. The size is left to the node, because its limit can change
         # between replays.
-        values.to_raw(shown, sys.maxsize)
+        values.to_raw(encoded, sys.maxsize)
+        given = spec_of(function).arguments.bind(args, kwargs)
+        shown = {name: values.comparable(given[name], json) for name, json in encoded.items()}
         row = Row(
             kind,
             self._options.name or function.queue,
@@ -512,6 +515,7 @@ class AsyncFlow(BaseFlow):
         self._check_child_options(function)
         if "key" in options_of(function):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
+        items = values.in_replayable_order(items)
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
         output = self._machine.output if emit_progress else None
         progress = MapProgress(output, self._options.name or function.name, len(copies))
@@ -735,7 +739,7 @@ _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 
 def _is_mutable_json(value: object) -> bool:
-    return type(value) not in _SCALARS and to_json_types(value) is not NOT_JSON
+    return type(value) not in _SCALARS and to_json_types(value, order=None) is not NOT_JSON
 
 
 def _copy_of(value: Any) -> Any:

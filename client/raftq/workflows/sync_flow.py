@@ -19,6 +19,7 @@ from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
 from raftq.workflows.loop import OrderedFuture
 from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.updates import Signal, UpdateRequest
+from raftq.workflows.values import in_replayable_order
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -163,7 +164,7 @@ class Flow(BaseFlow):
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""
         # Iterate in the workflow's thread, because a generator may use the flow.
-        listed = list(items)
+        listed = in_replayable_order(items)
         return self._await(lambda flow: flow.map(function, listed, **options))
 
     def compensate(self) -> None:
@@ -268,7 +269,7 @@ class Begin:
         *,
         concurrency: int = MAP_CONCURRENCY,
     ) -> Pending[list[R]]:
-        listed = list(items)
+        listed = in_replayable_order(items)
         return self._begin(lambda flow: flow.map(function, listed, concurrency=concurrency))
 
     def sleep(self, duration: Duration) -> Pending[None]:

@@ -38,6 +38,10 @@ class Patch(BaseModel, frozen=True):
     ref: UUID = Field(default_factory=uuid4)
 
 
+class Rating(BaseModel):
+    stars: Literal[1, "a", None] = None  # noqa: PYI061 - the spelling under test
+
+
 class Color(Enum):
     RED = "red"
 
@@ -214,6 +218,7 @@ ARRIVES = {
     "time as a key": (dict[datetime, datetime], {NINE: NINE}),
     "patch": (Patch, Patch(name="Ada")),
     "patch that clears": (Patch | None, Patch(email=None)),
+    "patch that clears a literal": (Rating, Rating(stars=None)),
     "patches in a set": (set[Patch], {Patch(name="Ada")}),
     "nested models": (
         Everything,

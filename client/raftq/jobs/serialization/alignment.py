@@ -5,23 +5,35 @@ This is used to adjust the JSON after encoding, and to find the fields that were
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any
 
-import msgspec
-
 from raftq.jobs.serialization.hints import hint_of
-from raftq.jobs.serialization.records import accepted_keys, compared_field_names, is_model
+from raftq.jobs.serialization.records import MAX_CLASSES_CACHED, SCALARS, accepted_keys, is_model
 
 
-def sort_sets(value: Any, json: Any) -> None:
+def sort_sets(value: Any, json: Any, *, if_unsure: bool = False) -> None:
     """Sort, in place, each list in ``json`` that encodes a set in ``value``. ``json`` is the encoding of ``value``.
 
-    A retried signal must have the same JSON as the first try, but the order of a set differs between processes. The
-    node cannot ignore the order, because it cannot tell a set from a list.
+    The order of a set differs between processes. But a retried signal, or a call that a workflow replays, must have the
+    same JSON as the first one.
+
+    In the JSON of a model with a custom serializer, any list may encode a set. With ``if_unsure``, sort all those
+    lists. The JSON can then be compared, but no longer decoded.
     """
     for part, encoded in _aligned(value, json):
         if isinstance(part, set | frozenset) and isinstance(encoded, list):
-            encoded.sort(key=msgspec.json.encode)
+            encoded.sort(key=ascii)
+        elif if_unsure and type(part) not in (list, dict) and hint_of(type(part)).may_hide_sets:
+            _sort_lists(encoded)
+
+
+def _sort_lists(json: Any) -> None:
+    if isinstance(json, list | dict):
+        for item in json.values() if isinstance(json, dict) else json:
+            _sort_lists(item)
+    if isinstance(json, list):
+        json.sort(key=ascii)
 
 
 def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
@@ -83,8 +95,11 @@ def _omissions(value: Any, json: Any) -> Iterator[tuple[Any, str, dict[str, Any]
 def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[tuple[Any, Any]]:
     """Yield (part, JSON) for each part of ``value`` that is encoded as an array or an object, the innermost first."""
     if isinstance(json, list | tuple | dict) and not isinstance(value, skipped):
-        for part, encoded in _parts_of(value, json):
-            yield from _aligned(part, encoded, skipped)
+        # Most rows and lists have only scalars, and this test is much faster than pairing their parts.
+        if not SCALARS.issuperset(map(type, json.values() if isinstance(json, dict) else json)):
+            for part, encoded in _parts_of(value, json):
+                if type(encoded) not in SCALARS:
+                    yield from _aligned(part, encoded, skipped)
         yield value, json
 
 
@@ -101,11 +116,22 @@ def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
         # ``move_to_end``.
         items = dict.values(value) if isinstance(value, dict) else value.values()
         return zip(items, json.values(), strict=True) if len(value) == len(json) else ()
-    names = compared_field_names(cls) or ()
-    keys = getattr(cls, "__struct_encode_fields__", names)
-    if is_model(cls):
-        keys = [cls.model_fields[name].serialization_alias or name for name in names]
+    extras = getattr(value, "__pydantic_extra__", None) or {}
     return [
-        (getattr(value, name, None), json.get(key, json.get(name)))
-        for name, key in zip(names, keys, strict=True)
+        *(
+            (getattr(value, name, None), json.get(key, json.get(name)))
+            for name, key in _keys_of(cls)
+        ),
+        *((item, json.get(key)) for key, item in extras.items()),
     ]
+
+
+@lru_cache(MAX_CLASSES_CACHED)
+def _keys_of(cls: Any) -> list[tuple[str, str]]:
+    """Return (name, JSON key) for each field of a record, including those that ``==`` ignores; [] for other classes."""
+    if is_model(cls):
+        return [(name, info.serialization_alias or name) for name, info in cls.model_fields.items()]
+    names = [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())] or [
+        *getattr(cls, "__dataclass_fields__", getattr(cls, "__struct_fields__", ()))
+    ]
+    return [*zip(names, getattr(cls, "__struct_encode_fields__", names), strict=True)]

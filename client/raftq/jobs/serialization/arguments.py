@@ -131,7 +131,7 @@ class Arguments(Result):
         self._parameters = list(parameters.items())
         self._allowed_keys = set(parameters)
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
-        # The parameter names, for the fast path of ``_bind``. That path cannot handle positional-only parameters,
+        # The parameter names, for the fast path of ``bind``. That path cannot handle positional-only parameters,
         # keyword-only parameters, *args or **kwargs. If the function has any of those, this field is None.
         self._plain_names = set(parameters) if is_plain else None
         # For a workflow, ``function`` is a dummy without the ``flow`` parameter. ``__stands_for__`` is the real
@@ -230,7 +230,7 @@ class Arguments(Result):
         """
         self._resolve_late_hints()
         try:
-            bound = self._bind(args, kwargs)
+            bound = self.bind(args, kwargs)
         except TypeError as error:
             raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
         pack = codec.pack_replayed if is_replayed else codec.pack
@@ -256,10 +256,10 @@ class Arguments(Result):
         # Sort the advice, because it comes from a set and the message should always be the same.
         return next(filter(None, sorted(advice)), self._advice)
 
-    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
         bound = {**dict(zip(self._types, args, strict=False)), **kwargs}
-        # Fast path: each parameter has exactly one argument. ``bind`` takes five times as long.
+        # Fast path: each parameter has exactly one argument. ``Signature.bind`` takes five times as long.
         if len(bound) == len(args) + len(kwargs) and bound.keys() == self._plain_names:
             return bound
         try:

@@ -8,7 +8,7 @@ from copy import deepcopy
 from functools import partial
 from inspect import getattr_static
 from types import BuiltinFunctionType
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -44,10 +44,10 @@ def name_of(function: Any) -> str:
     return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"
 
 
-def to_json_types(value: object) -> Any:
-    """Return a value as JSON types, or ``NOT_JSON``."""
+def to_json_types(value: object, order: Literal["deterministic"] | None = "deterministic") -> Any:
+    """Return a value as JSON types, or ``NOT_JSON``. ``order`` has the same meaning as in msgspec."""
     try:
-        return msgspec.to_builtins(value, str_keys=True, enc_hook=_HOOK, order="deterministic")
+        return msgspec.to_builtins(value, str_keys=True, enc_hook=_HOOK, order=order)
     except (TypeError, ValueError, RecursionError):
         return NOT_JSON
 
