@@ -1,6 +1,6 @@
 """raftq works in a process that other software has copied or patched.
 
-These tests imitate that software.
+These tests imitate that software. ``scripts/e2e hosts`` runs the real programs, and says how each one behaves.
 """
 
 import subprocess
