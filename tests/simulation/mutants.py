@@ -123,7 +123,7 @@ def apply_twice(patch: Any) -> None:
     change = Machine.apply_without_hash
     applied: set[int] = set()
 
-    def twice(self: Any, index: int, now_ms: int, seed: int, segments: Any, _: Any) -> ApplyResult:
+    def twice(self: Any, index: int, now_ms: int, seed: int, segments: Any) -> ApplyResult:
         again = segments if index % 5 == 0 and index not in applied else ()
         applied.add(index)
         result = change(self, index, now_ms, seed, [*segments, *again])
@@ -419,7 +419,7 @@ def serve_a_part_of_an_import(patch: Any) -> None:
     patch(
         Machine,
         "_run_while_importing",
-        lambda self, operation: self.handlers[operation[0]](self, operation),
+        lambda self, operation: self.handlers[operation.kind](self, operation),
     )
 
 

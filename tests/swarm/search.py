@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
+from tests.support.record_fields import field_defaults, field_values, is_record
 from tests.swarm.episode import Episode
 from tests.swarm.generator import Generator
 from tests.swarm.steps import Entry, PartSize, Restore, Step, ViolationError, describe
@@ -56,7 +57,7 @@ def _restore_before_each_operation(steps: Iterable[Step]) -> Iterator[Step]:
         if isinstance(step, Entry):
             for position, operation in enumerate(chain(*step.segments)):
                 yield Restore()
-                yield Entry([[operation]], 0 if position else step.elapsed_ms, step.remote)
+                yield Entry([[operation]], 0 if position else step.elapsed_ms)
         elif not isinstance(step, Restore):
             yield step
 
@@ -85,9 +86,11 @@ def _simpler(value: Any) -> Iterator[Any]:
             yield from (
                 [*value[:position], simpler, *value[position + 1 :]] for simpler in _simpler(item)
             )
-    elif hasattr(value, "_fields"):
-        defaults = value._field_defaults | ({"header": ()} if hasattr(value, "header") else {})
-        for name, item in value._asdict().items():
+    elif is_record(value):
+        defaults = field_defaults(type(value)) | (
+            {"header": None} if hasattr(value, "header") else {}
+        )
+        for name, item in field_values(value).items():
             if name != "ms" and item != defaults.get(name, item):
                 yield value._replace(**{name: defaults[name]})
             yield from (value._replace(**{name: simpler}) for simpler in _simpler(item))

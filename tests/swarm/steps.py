@@ -1,19 +1,19 @@
 """The steps of an episode, and the violation that ends it.
 
-Operations are the named tuples of ``core.operations``, with placeholders that ``binding`` describes.
+Operations are the structs of ``core.operations``, with placeholders that ``binding`` describes.
 """
 
 from typing import Any, NamedTuple
 
 from raftq_cluster.core.outcomes import TaskRow
+from tests.support.record_fields import field_defaults, field_values, is_record
 
 
 class Entry(NamedTuple):
-    """Apply a log entry. With ``remote``, the replica treats it as a request that another node responds to."""
+    """Apply a log entry."""
 
     segments: list[list[Any]]
     elapsed_ms: int = 0
-    remote: bool = False
 
 
 class Retry(NamedTuple):
@@ -111,13 +111,12 @@ def is_finished(row: TaskRow) -> bool:
 
 def describe(value: Any) -> str:
     """Return a value like ``repr``, but without empty fields and those that have their defaults."""
-    if hasattr(value, "_fields"):
-        defaults = value._field_defaults
+    if is_record(value):
+        defaults = field_defaults(type(value))
         shown = [
             f"{name}={describe(item)}"
-            for position, (name, item) in enumerate(value._asdict().items())
+            for name, item in field_values(value).items()
             if (item != defaults[name] if name in defaults else item)
-            and (position, name) != (0, "kind")
         ]
         return f"{type(value).__name__}({', '.join(shown)})"
     if isinstance(value, list | tuple):

@@ -25,6 +25,7 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.claimable import Claimable
 from raftq_cluster.backends.poison_entry import PoisonEntryError
+from raftq_cluster.backends.segments import as_logged
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import (
@@ -105,6 +106,8 @@ class LogBackend(ABC):
             self._event_listener.applied(index, machine.now_ms, applied.events)
             if applied.history:
                 self._event_listener.record_history(index, machine.now_ms, applied.history)
+            if applied.header_changes:
+                self._event_listener.headers_changed(machine.now_ms, applied.header_changes)
         if applied.logged and self._event_listener is not None:
             self._event_listener.logged(machine.now_ms, applied.logged)
         if self._ready_listener is not None:
@@ -185,7 +188,8 @@ class LogBackend(ABC):
         self._ready_listener = listener
 
     def wait(self, number: int, claim: Claim) -> None:
-        self._waiting_claims.add((_THIS_PROCESS, number), claim)
+        if (decoded := as_logged(claim)) is not None:
+            self._waiting_claims.add((_THIS_PROCESS, number), decoded)
 
     def stop_waiting(self, number: int) -> bool:
         return self._waiting_claims.remove((_THIS_PROCESS, number))

@@ -6,6 +6,7 @@ Operations are applied immediately. Everything is lost when the process ends, an
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from raftq_cluster.backends.api import (
     SAME,
@@ -22,6 +23,7 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
+from raftq_cluster.backends.segments import pack_segments
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import ValueRow
 from raftq_cluster.version import VERSION
@@ -62,14 +64,15 @@ class MemoryBackend(LogBackend):
         index = self._machine.index
         now_ms = self._clock()
         outcomes = self._machine.outcomes_without_entry(operations, now_ms)
-        if outcomes is None:
-            # Apply the waiting claims in the same entry as the inserts, so that they get the new tasks at once.
-            claims, claims_sink = self._take_waiting_claims(operations)
-            segments = [operations, claims]
-            sinks = [sink, claims_sink]
-            self._apply(index + 1, now_ms, self._random.getrandbits(64), segments, sinks)
-        else:
+        if outcomes is not None:
             sink(index, outcomes)
+        elif packed := pack_segments(operations, index, sink):
+            segments: list[Sequence[Operation]] = [decoded for (decoded, _data), _ in packed]
+            sinks = [its_sink for _, its_sink in packed]
+            # Apply the waiting claims in the same entry as the inserts, so that they get the new tasks at once.
+            claims, claims_sink = self._take_waiting_claims(chain.from_iterable(segments))
+            seed = self._random.getrandbits(64)
+            self._apply(index + 1, now_ms, seed, [*segments, claims], [*sinks, claims_sink])
 
     def is_busy(self, name: str) -> bool:
         """Return whether a queue has a claimed task, or a claim would get a task now, given limits and batching."""

@@ -68,17 +68,12 @@ class Recovery:
 
     Args:
         index: the log index of the first entry that raises.
-        builds_rows: whether to build the task rows that operations return. This must match what a restarting node does,
-            so that the replay raises at the same entries as a restart.
         listener: gets the events for the job history. It is restarted for each replay.
     """
 
-    def __init__(
-        self, index: int, *, builds_rows: bool, listener: EventListener | None = None
-    ) -> None:
+    def __init__(self, index: int, *, listener: EventListener | None = None) -> None:
         self._listener = listener
         self._index = index
-        self._builds_rows = builds_rows
         # The entries that raised and are now applied one operation at a time. Maps the log index to the error.
         self.split: dict[int, str] = {}
         # The operations that are left out, by log index and position in the entry.
@@ -117,11 +112,8 @@ class Recovery:
 
     def _apply_whole(self, machine: Machine, entry: PoisonEntry) -> bool:
         index, _, seed, segments = entry
-        unread = () if self._builds_rows else range(len(segments))
         try:
-            applied = machine.apply_without_hash(
-                index, self._time_of(entry), seed, segments, unread
-            )
+            applied = machine.apply_without_hash(index, self._time_of(entry), seed, segments)
             machine.extend_applied_hash(0, applied)
         except Exception as error:
             if not self.split and index != self._index:

@@ -30,6 +30,26 @@ class WatchedSink:
         self._sink(index, outcomes)
 
 
+class JoiningSink:
+    """Collects the outcomes of several proposals, and calls one sink with all of them in their original order."""
+
+    def __init__(self, parts: int, sink: Sink) -> None:
+        self._parts: list[Sequence[Outcome]] = [()] * parts
+        self._missing = parts  # how many parts have no outcomes yet
+        self._sink = sink
+        self._index = 0  # the highest log index of the parts so far
+
+    def sink_of(self, position: int) -> Sink:
+        return lambda index, outcomes: self.add_outcomes(position, index, outcomes)
+
+    def add_outcomes(self, position: int, index: int, outcomes: Sequence[Outcome]) -> None:
+        self._parts[position] = outcomes
+        self._index = max(self._index, index)
+        self._missing -= 1
+        if not self._missing:
+            self._sink(self._index, [outcome for part in self._parts for outcome in part])
+
+
 def wrapping(sink: Sink, wrapper: Sink) -> Sink:
     """Return ``wrapper``, a callback that forwards outcomes to ``sink``.
 

@@ -117,7 +117,8 @@ class TaskPages:
         # Fail if the queue or namespace has moved to another shard. This check comes last, because the move can happen
         # while a long query runs.
         if machine.prefixes.is_away(name):
-            raise BackendError(*moving(name)[:2])
+            refused = moving(name)
+            raise BackendError(refused.code, refused.detail)
         return value
 
     async def _page(self, machine: Machine, request: TaskPage, moves: int) -> TaskRows:

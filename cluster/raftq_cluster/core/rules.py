@@ -27,7 +27,7 @@ class Feature(NamedTuple):
         log_format: the first log format that supports the feature.
         description: a sentence for operators. ``raftq check`` lists the features that are not yet enabled.
         names: the new operations (``"Purge"``), fields (``"OptionalFields.note"``) and field values
-            (``"Configure.order=lifo"``). Using any of them is refused until the feature is enabled; see ``features``.
+            (``"Settings.order=lifo"``). Using any of them is refused until the feature is enabled; see ``features``.
     """
 
     log_format: int

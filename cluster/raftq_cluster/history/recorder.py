@@ -153,8 +153,8 @@ def _without_contents(event: HistoryEvent) -> HistoryEvent:
 
 
 def _size_of(event: HistoryEvent) -> int:
-    _, _, _, _, before, after, result, journal, log = event
-    size_bytes = _EVENT_BYTES + len(before.value) + len(result) + len(log)
+    before, after, journal = event.before, event.after, event.journal
+    size_bytes = _EVENT_BYTES + len(before.value) + len(event.result) + len(event.log)
     if before.optional:
         size_bytes += optional_bytes(before.optional)
     if journal is not None:

@@ -106,7 +106,7 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
     """Return the rows for the events of a log entry."""
     rows: list[Row] = []
     for position, event in enumerate(events, last_position(index - 1) + 1):
-        kind, _, retention_ms, started, task, after, _, _, log = event
+        kind, task, after = event.kind, event.before, event.after
         outcome = _OUTCOME_OF_EVENT[kind]
         if kind == kinds.MOVED and after is not None and is_done_queue(after.queue):
             outcome = FINISHED  # by another client, unless it is cancelled
@@ -119,7 +119,7 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
             outcome, error, contents = _record(event, outcome, error)
         elif not worker:
             continue  # no attempt has ended
-        elif log:
+        elif event.log:
             contents = ("", "", "", json.encode(Details(log=_log_of(event))).decode(), 0)
         if error:
             error = _truncated(error.encode(errors="replace")).replace("\0", " ")
@@ -127,13 +127,13 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         row = Row(
             position=position,
             ended=now_ms,
-            expires=now_ms + retention_ms,
+            expires=now_ms + event.retention_ms,
             queue=task.queue,
             id=task.id,
             created=task.created,
             outcome=outcome,
             claims=task.claims,
-            started=started,
+            started=event.started,
             worker=worker,
             error=error,
             key=key,

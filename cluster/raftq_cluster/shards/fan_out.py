@@ -8,7 +8,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from random import Random
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core import operations as op
@@ -48,7 +48,9 @@ async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome
     return _preferred(responses, is_unknown, found_nothing, _is_refused)
 
 
-async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -> IndexedOutcome:
+async def renew(
+    run_in: RunIn, operation: op.Renew, task_shards: Mapping[str, str]
+) -> IndexedOutcome:
     """Renew each task in its shard. ``task_shards`` maps ids to shards, and omits tasks that cannot be located now.
 
     A renewal gives a task a new version, which the client must learn. So if any shard has renewed its tasks, the
@@ -56,10 +58,10 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     those that were not located, are listed neither as renewed nor as lost: their versions and leases stay as they were.
     """
     targets = operation.targets
-    by_shard = defaultdict[str, list[Any]](list)
-    for id_, version in targets:
-        if id_ in task_shards:
-            by_shard[task_shards[id_]].append((id_, version))
+    by_shard = defaultdict[str, list[op.Target]](list)
+    for target in targets:
+        if target.id in task_shards:
+            by_shard[task_shards[target.id]].append(target)
     if not by_shard:
         return 0, NotDone("unavailable", "no shard is available")
     responses = await asyncio.gather(
@@ -74,14 +76,16 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     # By id, because after a move both shards can replay an earlier attempt.
     renewed = {row.id: row for outcome in done for row in outcome.renewed}
     lost = {row.id: row for outcome in done for row in outcome.lost if row.id not in renewed}
-    ids = [id_ for id_, _ in targets]
+    ids = [target.id for target in targets]
     first_index, _ = responses[0]
     return first_index, Renewed(
         *[tuple(in_order_of(ids, [rows.values()])) for rows in (renewed, lost)]
     )
 
 
-async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
+async def change_settings(
+    run_in: RunIn, operation: op.Operation, shards: Iterable[str]
+) -> IndexedOutcome:
     """Change settings in all these shards.
 
     Report one failure, but never ``unavailable`` if a shard may have succeeded.
@@ -94,7 +98,7 @@ async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) 
     return index, outcome
 
 
-async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
+async def try_each(run_in: RunIn, operation: op.Operation, shards: Iterable[str]) -> IndexedOutcome:
     """Try the shards in turn with an operation whose tasks were not found.
 
     The request can be a retry whose first attempt deleted the tasks. One shard then has the stored outcome.

@@ -113,7 +113,7 @@ class ShardServer:
         if kind == wire.SUBMIT:
             self._submit(connection, number, *body)
         elif kind == wire.WAKE:
-            (claim,) = wire.unpack_operations(body)
+            claim = wire.only_claim(wire.unpack_operations(body))
             self._service.give_back(claim, WOKEN)  # wakes the next waiter of its queues
         elif kind == wire.CANCEL:
             self._cancel(connection, number, is_gone=body)
@@ -165,7 +165,7 @@ class ShardServer:
         elif wait is None:
             self._service.submit(operations, sink)
         else:
-            (claim,) = operations
+            claim = wire.only_claim(operations)
             # ``tenant`` names the token whose waits are limited.
             wait_ms, tenant, only_watches = wait
             running = self._running[connection]
@@ -235,7 +235,7 @@ class ShardServer:
             self._running.get(connection, {}).pop(number, None)
 
     async def _run_query(self, name: str, fields: Any, stale: bool, tenant: str) -> tuple[int, Any]:
-        query = wire.QUERIES[name](*fields)
+        query = wire.QUERIES[name](**fields)
         if isinstance(query, Tasks):  # the rows are sent with all their values
             query = query._replace(max_value_bytes=ANY_SIZE)
         response = await self._service.read(query, stale=stale, tenant=tenant)

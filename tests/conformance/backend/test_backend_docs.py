@@ -79,7 +79,7 @@ async def test_claim_docs_holds_sets_for_lease_of_task(subject: Subject) -> None
     await done(subject, transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")]))
     (task,) = (await done(subject, claim("/q", lease_ms=5_000))).tasks
     claimed = await done(
-        subject, claim_docs(held("k"), held("empty"), task=("t", task.version, "/q"))
+        subject, claim_docs(held("k"), held("empty"), task=op.Depend("t", task.version, "/q"))
     )
     assert isinstance(claimed, DocsClaimed)
     assert claimed.sets == (

@@ -136,7 +136,7 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
         await log.open()
         while reader.may_have_tasks:
             if batch := await reader.read(log.peek, load):
-                logged += [task[1][0][1] for task in inbox.decode_tasks(batch.segments[0])]
+                logged += [task.inserts[0].id for task in inbox.decode_tasks(batch.segments[0])]
                 await person.execute(f"SELECT {database.schema}.take($1, $2, $3)", *batch[:3])
                 reader.advance(batch)
             if logged == ["t1"]:
@@ -278,7 +278,7 @@ async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(data
         log._needs_marker = False
         batch = await inbox.Inbox(SqlInsertValidator(Limits())).read(log.peek, node.backend.load())
         assert batch is not None
-        await log.append(before_import, Batch([], [], 0), batch, None)
+        await log.append(before_import, Batch([], 0), batch, None)
         log.close()
     assert await count(person, database, "inbox") == 1
 

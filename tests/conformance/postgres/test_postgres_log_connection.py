@@ -26,7 +26,7 @@ async def append_over_new_connection(database: Database) -> list[int]:
     """Append a batch as a node that has applied nothing, and return the kinds of the entries before it."""
     log, batch, after, entries = (
         LogConnection(Primary(database), NEWEST),
-        Batch([], [], 0),
+        Batch([], 0),
         START,
         [],
     )

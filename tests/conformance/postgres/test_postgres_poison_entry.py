@@ -127,7 +127,7 @@ async def test_replace_log_refuses_a_log_that_has_grown_since_the_replay(
             raise_on_poison_tasks(patch)
             await poison(database)
             index = await person.fetchval(f"SELECT max(index) FROM {database.schema}.log")
-            decisions = Recovery(index, builds_rows=True)
+            decisions = Recovery(index)
             replayed = await recovery.replay(person, Primary(database), decisions, None)
         async with node_over(database) as node:
             await node.do(put("later"))

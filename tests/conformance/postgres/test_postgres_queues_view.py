@@ -46,7 +46,7 @@ async def test_view_follows_requests_time_and_a_change_of_nodes(database: Databa
 async def test_view_shows_batch_that_becomes_due_without_a_log_entry(database: Database) -> None:
     now_ms, sql = NOW_MS, f"SELECT least(claimable, demand) FROM {database.schema}.queues"
     async with node_over(database, clock=lambda: now_ms) as node, connection_to(database) as person:
-        await node.do(configure("/a")._replace(batch_size=2, batch_wait_ms=5_000))
+        await node.do(configure("/a", batch_size=2, batch_wait_ms=5_000))
         await node.do(modify(inserts=[op.Insert("/a", "a")]))
         await until_view_is(database, ("/a", 1, 0, 0))
         assert await person.fetchval(sql) == 0

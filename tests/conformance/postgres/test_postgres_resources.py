@@ -63,7 +63,7 @@ async def test_append_that_waits_is_ended_by_the_server(
     async with connection_to(database) as person, person.transaction():
         await person.execute(lock.format(database.schema))
         with pytest.raises(ServerError, match="statement timeout"):
-            await log.append(START, Batch([], [], 0), None, None)
+            await log.append(START, Batch([], 0), None, None)
 
 
 async def test_open_names_the_process_that_holds_the_lock(

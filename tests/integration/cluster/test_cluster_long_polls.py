@@ -81,7 +81,7 @@ async def test_long_polls_of_1000_workers_cause_no_thundering_herd(
         leader = cluster.leader()
         assert cluster[leader].stop() == 0
     assert found == ["one"]
-    kinds = [operation[0] for operation in logged_operations(tmp_path / leader)]
+    kinds = [operation.kind for operation in logged_operations(tmp_path / leader)]
     # Not those before: a claim is logged of which no majority has said within a second that there is nothing.
     woken = kinds[kinds.index(op.MODIFY) :]
     assert 1 <= woken.count(op.CLAIM) <= MAX_CLAIMS

@@ -80,10 +80,10 @@ class HeldBackend:
 
     def kinds(self) -> list[int]:
         """Kinds of the operations submitted so far."""
-        return [operation[0] for operation in self.submitted]
+        return [operation.kind for operation in self.submitted]
 
     def claims(self) -> list[op.Claim]:
-        return [operation for operation in self.submitted if operation[0] == op.CLAIM]
+        return [operation for operation in self.submitted if operation.kind == op.CLAIM]
 
     # --- Backend --------------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ class HeldBackend:
         self.submitted += operations
         if self.failure is not None:
             sink(self._memory.status().index, [self.failure] * len(operations))
-        elif self.hold_everything or (self.hold_claims and operations[0][0] == op.CLAIM):
+        elif self.hold_everything or (self.hold_claims and operations[0].kind == op.CLAIM):
             self._waiting.append((operations, sink))
         else:
             self._memory.submit(operations, self._held(sink))

@@ -13,7 +13,7 @@ _modify = Machine.handlers[op.MODIFY]
 
 
 def _modify_but_not_delete(state: State, operation: op.Modify) -> Outcome:
-    if operation[5] and "/odd" in state.queues:
+    if operation.deletes and "/odd" in state.queues:
         return Modified((), ())
     return _modify(state, operation)
 

@@ -26,7 +26,7 @@ def raise_on_poison_tasks(
         def run(state: State, operation: Any) -> Any:
             outcome = handler(state, operation)
             inserts = op.inserts_and_changes(operation)[0]
-            if any(insert[0] == "/poison" for insert in inserts) and where(state):
+            if any(insert.queue == "/poison" for insert in inserts) and where(state):
                 raise ValueError("injected")
             return outcome
 

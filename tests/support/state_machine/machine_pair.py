@@ -148,14 +148,10 @@ class Pair:
         return not paused and any(row.at <= now_ms for row in self.model.in_queue(queue))
 
     def replay(self) -> None:
-        """Replay the log on a new machine, like a node that has no client to answer, and compare the states."""
+        """Replay the log on a new machine, and compare the states."""
         replayed = Machine()
         for data in self.log:
-            entry = decode_entry(data)
-            applied = replayed.apply_without_hash(
-                replayed.index + 1, *entry, range(len(entry.segments))
-            )
-            replayed.extend_applied_hash(crc32(data), applied)
+            apply(replayed, data)
         assert replayed.digest() == self.machine.digest()
         assert replayed.applied_hash == self.machine.applied_hash
 

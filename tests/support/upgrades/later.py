@@ -108,32 +108,34 @@ def _add_options(node: _Package) -> None:
 def _add_setting(wire: _Package, node: _Package) -> None:
     wire.add_field("queue_settings", "Settings", "later_limit: Annotated[Count, _doc('')] = UNSET")
     wire.add_field("queue_settings", "Changes", "later_limit: int | None")
-    node.add_field("core/operations", "Configure", "later_limit: Positive | None = None")
+    node.add_field("core/operations", "Settings", "later_limit: Positive | None = None")
     node.add_field("core/tables/settings", "SettingsRow", "later_limit: Positive | None = None")
-    node.add_feature("Limits.", "Configure.later_limit")
+    node.add_feature("Limits.", "Settings.later_limit")
 
 
 def _add_operation(node: _Package) -> None:
     declaration = """
         LATER_PAUSE = 127
-        class LaterPause(NamedTuple):
-            kind: Annotated[int, LATER_PAUSE]
-            header: HeaderTuple
+        class LaterPause(Command, frozen=True, tag=LATER_PAUSE):
+            kind: ClassVar = LATER_PAUSE
+            header: OptionalHeader
             queue: str
         Proposed |= LaterPause
     """
     handler = """
         def later_pause(state, operation):
-            return configure(state, state.settings.get(operation[2])._replace(paused=True).operation(""))
+            return configure(state, state.settings.get(operation.queue)._replace(paused=True).operation(""))
     """
     node.after("core/operations", "Proposed", declaration)
     node.after("core/handlers/queue_settings", "configure", handler)
     node.update("core/machine", "_HANDLERS", "|= {op.LATER_PAUSE: queue_settings.later_pause}")
     node.wrap(
-        "core/routing_keys", "parts_of", "if first[0] == op.LATER_PAUSE: return [Part(first[2])]"
+        "core/routing_keys",
+        "parts_of",
+        "if first.kind == op.LATER_PAUSE: return [Part(first.queue)]",
     )
     node.update("shards/placement", "_SLOW_PATH_KINDS", "|= {op.LATER_PAUSE}")
-    node.update("shards/wire", "_OPERATIONS", "|= {op.LATER_PAUSE: op.LaterPause}")
+    node.update("shards/wire", "_OPERATIONS", "|= {op.LATER_PAUSE}")
     node.update(
         "service/checks/effects",
         "EFFECTS",
@@ -151,7 +153,7 @@ def _add_verb(wire: _Package, node: _Package) -> None:
     """
     builder = """
         def later_pause_of(_service, document):
-            return _with_key(document.idempotency_key, op.LaterPause(op.LATER_PAUSE, (), document.queue))
+            return _with_key(document.idempotency_key, op.LaterPause(None, document.queue))
     """
     types = "queue_settings.LaterPauseRequest, queue_settings.ConfigureReply"
     spec = f"VerbSpec('later_pause', 'POST', '/v1/later-pause', {types}, 'Pause', _WRITE_ERRORS)"

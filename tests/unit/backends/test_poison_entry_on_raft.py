@@ -38,7 +38,7 @@ def tasks_of(cluster, node_id):
 async def recover_on(cluster, node_id, index):
     """Stop all nodes, and start this one on a recovered directory."""
     await cluster.close()
-    survivor = read_survivor(cluster.disks[node_id], DIRECTORY, Recovery(index, builds_rows=False))
+    survivor = read_survivor(cluster.disks[node_id], DIRECTORY, Recovery(index))
     cluster.disks[node_id] = VirtualDisk()
     write_new_cluster(cluster.disks[node_id], DIRECTORY, survivor, Random(1))
     cluster.plans[node_id] = Standalone()
@@ -128,7 +128,7 @@ async def test_recovery_keeps_writes_that_nodes_without_the_bug_acknowledged(clu
 
     await cluster.close()
     with pytest.raises(StartError, match="is not a poison entry here"):  # it was down
-        read_survivor(cluster.disks[other], DIRECTORY, Recovery(index, builds_rows=False))
+        read_survivor(cluster.disks[other], DIRECTORY, Recovery(index))
     await recover_on(cluster, follower, index)
     assert tasks_of(cluster, follower) == {"a", "b"}
 
@@ -146,16 +146,3 @@ async def test_recovered_cluster_refuses_a_node_on_its_old_directory(cluster, mo
     await cluster.until(lambda: f"node {was_down} belongs to cluster" in caplog.text)
     assert not cluster.backends[was_down].status().ready
     assert tasks_of(cluster, was_down) == set()
-
-
-async def test_restart_suffices_if_only_the_node_that_builds_rows_raised(cluster, monkeypatch):
-    raise_on_poison_tasks(monkeypatch, lambda state: state.needs_rows)
-    await cluster.form(3)
-    leader, follower = await cluster.some_leader(), cluster.follower()
-    (outcome,) = await cluster.do(follower, POISON)
-    assert outcome.code == "outcome_unknown"
-    await cluster.do(leader, put("a"))
-    await cluster.end(follower)
-    await cluster.start(follower)
-    assert len(await cluster.digests()) == 1
-    assert tasks_of(cluster, follower) == {"a", "x"}

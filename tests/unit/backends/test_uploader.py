@@ -28,7 +28,7 @@ class Node:
     def run(self):
         while self.pending:
             operations, sink = self.pending.popleft()
-            assert all(len(it.data) <= 4 for it in operations if it[0] == op.UPLOAD_PART)
+            assert all(len(it.data) <= 4 for it in operations if it.kind == op.UPLOAD_PART)
             sink(1, self.table.entry(*operations))
         return "".join(self.table.machine.tasks)
 

@@ -1,6 +1,6 @@
 """Entries: their order, their segments, their effects, and when the next task is due."""
 
-from typing import Any
+from typing import ClassVar
 
 import pytest
 from tests.support.state_machine.task_table import START_MS, TaskTable, claim, modify
@@ -9,6 +9,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Refused
 from raftq_cluster.core.state import MachineError
+from raftq_cluster.core.structs import BaseOperation
 
 
 @pytest.mark.parametrize("index", [0, 4, 5])
@@ -34,19 +35,14 @@ def test_apply_returns_one_outcome_per_operation_by_segment() -> None:
     assert applied.outcomes[0] == [Done()]
 
 
-def test_apply_caches_outcome_of_request_served_elsewhere() -> None:
-    insert = modify(inserts=[op.Insert("/a", "t")], key="k")
-    answering, other = Machine(), Machine()
-    segments = [[modify(inserts=[op.Insert("/b", "u")]), insert]]
-    ((_, first),) = answering.apply_without_hash(1, START_MS, 0, segments).outcomes
-    other.apply_without_hash(1, START_MS, 0, segments, remote_segments={0})
-    assert other.apply_without_hash(2, START_MS, 0, [[insert]]).outcomes == [[first]]
+class Unknown(BaseOperation, frozen=True, tag=99):
+    kind: ClassVar = 99
+    header: op.RequestHeader
 
 
-@pytest.mark.parametrize("kind", [-1, op.CONFIGURE_GROUP + 1, 99, "claim", None])
-def test_apply_rejects_only_the_unknown_operation(kind: Any) -> None:
+def test_apply_rejects_only_the_unknown_operation() -> None:
     table = TaskTable()
-    refused, done = table.entry((kind, "k", b"m"), op.Tick())
+    refused, done = table.entry(Unknown(op.RequestHeader("k", b"m")), op.Tick())
     assert isinstance(refused, Refused)
     assert refused.code == "invalid"
     assert done == Done()

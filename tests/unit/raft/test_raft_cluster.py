@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import astuple
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put, take
 
@@ -49,7 +50,7 @@ async def test_three_nodes_with_same_list_form_one_cluster(three):
 
 async def test_submit_lets_insert_overtake_only_long_poll(three):
     leader = three.leader()
-    for claim, count in (take("/a"), 0), (LongPoll._make(take("/b")), 1):
+    for claim, count in (take("/a"), 0), (LongPoll(*astuple(take("/b"))), 1):
         await three.until(lambda: three.running(leader).engine.is_quiescent)
         claiming = submitted(three.backends[leader].submit, [claim])
         await three.do(leader, put(str(count), claim.queues[0]))

@@ -64,7 +64,10 @@ def test_modify_of_builds_options_for_reset_claims() -> None:
     built = modify(
         changes=[{"id": "t", "version": 1, "reset_claims": True}, {"id": "u", "version": 1}]
     )
-    assert [change.options for change in built.changes] == [op.ChangeOptions(reset_claims=True), ()]
+    assert [change.options for change in built.changes] == [
+        op.ChangeOptions(reset_claims=True),
+        None,
+    ]
     assert [change.id for change in built.changes] == ["t", "u"]
 
 
@@ -84,9 +87,9 @@ def test_claim_docs_of_builds_operation() -> None:
     sets = [{"namespace": "/ns", "key": "a"}, {"namespace": "/ns", "key": "b", "omit_docs": True}]
     built = claim(sets=sets, idempotency_key="k")
     assert built.sets == [op.SetClaim("/ns", "a"), op.SetClaim("/ns", "b", True)]
-    assert (built.lease_ms, built.task, len(built.header.fingerprint)) == (30_000, ("", 0, ""), 8)
+    assert (built.lease_ms, built.task, len(built.header.fingerprint)) == (30_000, None, 8)
     task = claim(sets=sets, task={"id": "t", "version": 2}).task
-    assert task == ("t", 2, "")
+    assert task == op.Depend("t", 2)
 
 
 @pytest.mark.parametrize(

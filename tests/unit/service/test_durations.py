@@ -15,8 +15,8 @@ END = (1, 0)
 
 def run(measured: WorkRates, id_: str, at_ms: int, ran_ms: int, *, queue: str = "/q") -> None:
     """Let a task wait for 10 ms, and run."""
-    measured.add(at_ms, [(ev.CLAIMED, queue, id_, 1, "w", 10)], END)
-    measured.add(at_ms + ran_ms, [(ev.DONE, queue, id_, 1, "w")], END)
+    measured.add(at_ms, [ev.Event(ev.CLAIMED, queue, id_, 1, "w", 10)], END)
+    measured.add(at_ms + ran_ms, [ev.Event(ev.DONE, queue, id_, 1, "w")], END)
 
 
 def everything(measured: WorkRates, now_ms: int) -> dict[str, Percentiles | None]:
@@ -44,25 +44,33 @@ def test_durations_percentiles_separate_typical_from_slow_tasks() -> None:
 def test_durations_span_renewals_and_expiries_and_end_at_releases() -> None:
     measured = WorkRates()
     measured.add(
-        NOW_MS, [(ev.CLAIMED, "/q", id_, 1, "w", 0) for id_ in ("long", "back", "gone")], END
+        NOW_MS,
+        [ev.Event(ev.CLAIMED, "/q", id_, 1, "w", 0) for id_ in ("long", "back", "gone")],
+        END,
     )
     measured.add(
-        NOW_MS + 5, [(ev.RENEWED, "/q", "long", 2, "w"), (ev.EXPIRED, "/q", "long", 2, "w")], END
+        NOW_MS + 5,
+        [ev.Event(ev.RENEWED, "/q", "long", 2, "w"), ev.Event(ev.EXPIRED, "/q", "long", 2, "w")],
+        END,
     )
     measured.add(
-        NOW_MS + 6, [(ev.RELEASED, "/q", "back", 2, "w", 0), (ev.DELETED, "/q", "gone", 1, "")], END
+        NOW_MS + 6,
+        [ev.Event(ev.RELEASED, "/q", "back", 2, "w", 0), ev.Event(ev.DELETED, "/q", "gone", 1, "")],
+        END,
     )
     measured.add(
-        NOW_MS + 9, [(ev.RETRIED, "/q", id_, 3, "w", 0, "", "no") for id_ in ("long", "back")], END
+        NOW_MS + 9,
+        [ev.Event(ev.RETRIED, "/q", id_, 3, "w", 0, "", "no") for id_ in ("long", "back")],
+        END,
     )
     assert everything(measured, NOW_MS) == {"/q": Percentiles(tasks=2, p50=6, p95=9, p99=9)}
 
 
 def test_durations_skip_run_with_unknown_claim() -> None:
     measured = WorkRates()
-    measured.add(NOW_MS, [(ev.CLAIMED, "/q", "t", 1, "w", 0)], END)
+    measured.add(NOW_MS, [ev.Event(ev.CLAIMED, "/q", "t", 1, "w", 0)], END)
     measured.tally.claimed_at.clear()
-    measured.add(NOW_MS + 9, [(ev.DONE, "/q", "t", 1, "w")], END)
+    measured.add(NOW_MS + 9, [ev.Event(ev.DONE, "/q", "t", 1, "w")], END)
     assert everything(measured, NOW_MS) == {"/q": None}
 
 
@@ -84,8 +92,12 @@ def test_durations_bound_tracked_queues_and_claims(
     measured = WorkRates()
     for number in range(MAX_QUEUES + 5):
         run(measured, "t", NOW_MS, 1_000, queue=f"/{number}")
-    measured.add(NOW_MS + 2_000, [(ev.CLAIMED, "/many", str(n), 1, "w", 0) for n in range(5)], END)
-    measured.add(NOW_MS + 3_000, [(ev.DONE, "/many", str(n), 1, "w") for n in range(5)], END)
+    measured.add(
+        NOW_MS + 2_000, [ev.Event(ev.CLAIMED, "/many", str(n), 1, "w", 0) for n in range(5)], END
+    )
+    measured.add(
+        NOW_MS + 3_000, [ev.Event(ev.DONE, "/many", str(n), 1, "w") for n in range(5)], END
+    )
     found = everything(measured, NOW_MS)
     assert len(found) == MAX_QUEUES
     assert "/5" not in found

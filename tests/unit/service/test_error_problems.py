@@ -7,7 +7,7 @@ from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.events import DONE, RETRIED
+from raftq_cluster.core.events import DONE, RETRIED, Event
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.events.failure_runs import WINDOW_MS
 from raftq_cluster.service.events.rates import WorkRates
@@ -47,7 +47,7 @@ def failing_after_each(seconds: list[list[int]]) -> list[list[FailingQueue]]:
     rates, found = WorkRates(), []
     for number, kinds in enumerate(seconds):
         at = START_MS + number * 1_000
-        rates.add(at, [(kind, "a", "t", 1, "w") for kind in kinds], (number, 0))
+        rates.add(at, [Event(kind, "a", "t", 1, "w") for kind in kinds], (number, 0))
         rates.end_second(at + 1_000, (number, 0))
         found.append(failing_queues(rates, at + 1_000))
     return found

@@ -42,7 +42,7 @@ class Node:
     def entry(self, *ids: str, queue: str = "/q") -> None:
         self.index += 2  # others have no events
         self.now_ms += 300
-        events = [(ev.INSERTED, queue, id_, 0, "") for id_ in ids]
+        events = [ev.Event(ev.INSERTED, queue, id_, 0, "") for id_ in ids]
         self.feed.applied(self.index, self.now_ms, events)
         self.told += ids
 
@@ -96,9 +96,9 @@ async def test_event_window_keeps_events_of_quiet_prefix_beside_busy_one(
     shop, blog = (node.view.restricted([(name, READ)]) for name in ("/shop/*", "/blog*"))
     node.entry("first", queue="/shop/a")
     for number in range(10):  # entries have the operations of many clients
-        flood = [(ev.INSERTED, "/blog/a", f"{place:060}", 0, "") for place in range(150)]
+        flood = [ev.Event(ev.INSERTED, "/blog/a", f"{place:060}", 0, "") for place in range(150)]
         node.index += 1
-        own = (ev.INSERTED, "/shop/a", f"t{number}", 0, "")
+        own = ev.Event(ev.INSERTED, "/shop/a", f"t{number}", 0, "")
         node.feed.applied(node.index, node.now_ms, [*flood, own, *flood])
     events = (await shop.read(EventsRequest(after="2-1"))).events
     assert [(it.id, it.cursor) for it in events] == [(f"t{n}", f"{n + 3}-151") for n in range(10)]
@@ -120,9 +120,9 @@ async def test_event_read_refuses_cursor_unless_it_has_all_visible_events(
     node.feed.window.has_quotas = True
     names = ["/a/x"] * 30 + ["/b/x"] * 5 + ["/c/x", "/d", "e", "/f/x"]
     for index in range(1, 100):
-        move = (ev.MOVED, random.choice(names), "t", 1, "", 0, random.choice(names))
-        others = [(ev.INSERTED, random.choice(names), "t", 0, "") for _ in range(8)]
-        events = random.sample([move, (ev.PAUSED, "*", "", 0, ""), *others], 2)
+        move = ev.Event(ev.MOVED, random.choice(names), "t", 1, "", 0, random.choice(names))
+        others = [ev.Event(ev.INSERTED, random.choice(names), "t", 0, "") for _ in range(8)]
+        events = random.sample([move, ev.Event(ev.PAUSED, "*", "", 0, ""), *others], 2)
         for each in (node, whole):
             each.index = index
             each.feed.applied(index, each.now_ms, events)
@@ -188,7 +188,7 @@ async def test_event_statistics_are_bounded_with_exact_total(
     for number in range(8):
         for task in range(number + 1):
             node.feed.applied(
-                number + 1, node.now_ms, [(ev.INSERTED, f"/{number}", str(task), 0, "")]
+                number + 1, node.now_ms, [ev.Event(ev.INSERTED, f"/{number}", str(task), 0, "")]
             )
     node.now_ms += 1_000
     (event,) = (await node.view.read(EventsRequest(after="0", kind=["counts"]))).events
@@ -252,8 +252,8 @@ async def test_event_read_is_not_throttled_during_shutdown(
 
 async def test_event_filters_do_not_leak_unreadable_queues() -> None:
     node = Node()
-    moved = (ev.MOVED, "/hidden/payroll", "t", 1, "w", 0, "/a/in")
-    failed = (ev.FAILED, "/a/in", "t", 2, "w", 0, "/hidden/err", "the password is 123")
+    moved = ev.Event(ev.MOVED, "/hidden/payroll", "t", 1, "w", 0, "/a/in")
+    failed = ev.Event(ev.FAILED, "/a/in", "t", 2, "w", 0, "/hidden/err", "the password is 123")
     node.feed.applied(1, node.now_ms, [moved, failed])
     seen = node.view.restricted((("/a/*", READ),))
     first, second = (await seen.read(EventsRequest(after="0"))).events
@@ -293,6 +293,9 @@ async def test_event_counts_respect_request_filters(
 
 async def test_of_queue_limit_ignores_queues_with_longer_name() -> None:
     node = Node()
-    events = [(ev.INSERTED, "/mail/out", "a", 0, ""), (ev.INSERTED, "/mail", "b", 0, "")]
+    events = [
+        ev.Event(ev.INSERTED, "/mail/out", "a", 0, ""),
+        ev.Event(ev.INSERTED, "/mail", "b", 0, ""),
+    ]
     node.feed.applied(1, node.now_ms, events)
     assert [event.id for event in await node.view.of_queue("/mail", "inserted", 0, 1)] == ["b"]

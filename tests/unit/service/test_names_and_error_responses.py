@@ -10,6 +10,8 @@ from tests.support.in_process.held_backend import HeldBackend
 from tests.support.in_process.services import ask, raft
 
 from raftq.wire.codes import CODES
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.dialect_operations import Settle
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused
 from raftq_cluster.service.checks.names import check_claimant, check_id, check_key, check_queue
 from raftq_cluster.service.ids import id_source
@@ -149,11 +151,12 @@ def builder() -> Builder:
 
 
 def test_numbered_tasks_builds_taskq_operations(builder: Builder) -> None:
-    assert numbered_tasks.enq(builder, "q", b"\x00") == (
-        2, (), "anonymous", (("q", "id1", 0, 0, b"\x00", 1, 0, 0, "", True, True, "", (), 0, 0, ()),), (), (), (), (),
-    )  # fmt: skip
-    assert numbered_tasks.deq("q") == (1, (), "anonymous", ("q",), 0, 1, True, False, ())
-    assert numbered_tasks.settle("nack", "q", 7, 500) == (4, (), "nack", "q", 7, 500)
+    insert = op.Insert("q", "id1", value=b"\x00", encoding=op.BYTES, serial=True, is_new_id=True)
+    assert numbered_tasks.enq(builder, "q", b"\x00") == op.Modify(None, "anonymous", (insert,))
+    assert numbered_tasks.deq("q") == op.Claim(
+        None, "anonymous", ("q",), lease_ms=None, limit=1, serial=True
+    )
+    assert numbered_tasks.settle("nack", "q", 7, 500) == Settle(None, "nack", "q", serial=7, ms=500)
 
 
 def test_numbered_tasks_validates_names_and_bodies(builder: Builder) -> None:

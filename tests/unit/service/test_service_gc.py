@@ -37,7 +37,7 @@ class Backend(MemoryBackend):
         return await super().read(query, stale=stale)
 
     def submit(self, operations: Any, sink: Any) -> None:
-        asked = [operation[2] for operation in operations if operation[0] == op.COLLECT]
+        asked = [operation.limit for operation in operations if operation.kind == op.COLLECT]
         if asked:
             self.pieces.append(sum(asked))
             if self.is_lost:

@@ -71,7 +71,9 @@ def test_statistics_evict_the_least_recently_used_queue() -> None:
     names = ["/shop/mail", *(f"/blog/{number}" for number in range(MAX_QUEUES + 5))]
     names.insert(100, "/shop/mail")
     for index, name in enumerate(names, 1):
-        work.add(NOW_MS + index * 20, [(ev.CLAIMED, name, "id", 1, "worker", 5)], (index, 0))
+        work.add(
+            NOW_MS + index * 20, [ev.Event(ev.CLAIMED, name, "id", 1, "worker", 5)], (index, 0)
+        )
     durations = work.durations((len(names), 1))
     assert len(durations.report(NOW_MS, "/shop/mail".__eq__, 1)) == 1
     assert ("/shop/mail" in work.histories, len(work.histories)) == (True, MAX_QUEUES)

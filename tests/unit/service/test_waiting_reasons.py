@@ -58,34 +58,34 @@ async def test_reason_names_limiting_setting_with_values() -> None:
             ({"max_running_per_group": 2}, "max_running_per_group",
              "2 tasks of the group ada are running, which is its concurrency limit"),
         ):  # fmt: skip
-            await shop.service.run([configure("a")._replace(**settings)])
+            await shop.service.run([configure("a", **settings)])
             reason = await shop.reason(waiting)
             assert (reason.code, reason.text) == (code, text)
 
 
 async def test_reason_names_default_group_for_tasks_without_group() -> None:
     async with Shop("t", "u") as shop:
-        limit = configure("a", order="fifo")._replace(max_running_per_group=1)
+        limit = configure("a", order="fifo", max_running_per_group=1)
         await shop.service.run([limit, claim("a")])
         assert (await shop.reason("u")).text.startswith("1 task of the default group is running")
 
 
 async def test_reason_names_limit_for_new_workflow_but_not_for_one_that_has_woken() -> None:
     async with Shop("started", "new", kind=WORKFLOW) as shop:
-        limit = configure("a", order="fifo")._replace(max_running=1)
+        limit = configure("a", order="fifo", max_running=1)
         start = modify(appends=[op.Append("started", 1, 0, b"1")])
         await shop.service.run([limit, claim("a"), start])
         await shop.change("started", arrival=op.DELAY)
         assert (await shop.reason("new")).text.endswith("limit (workflows that wait count too)")
         assert (await shop.reason("started")).code == "no_worker"
-        await shop.service.run([limit._replace(paused=True)])
+        await shop.service.run([limit._replace(settings=limit.settings._replace(paused=True))])
         assert (await shop.reason("started")).code == "paused"
 
 
 @pytest.mark.parametrize("setting", ["rate", "rate_per_group"])
 async def test_reason_gives_time_of_next_rate_token(setting: str) -> None:
     async with Shop("t", "u", group="ada") as shop:
-        await shop.service.run([configure("a")._replace(**{setting: "1/h"}), claim("a")])
+        await shop.service.run([configure("a", **{setting: "1/h"}), claim("a")])
         (waiting,) = (await shop.service.read(Tasks("a", "", (), 9, True, "ready"))).value
         reason = await shop.reason(waiting.id)
         assert (reason.code, reason.until) == (setting, shop.backend.clock_ms + 3_600_000)

@@ -3,11 +3,19 @@
 import pytest
 
 from raftq.wire.events import OTHERS
-from raftq_cluster.core.events import CLAIMED, CONFIGURED, DONE, INSERTED, RETRIED
+from raftq_cluster.core.events import (
+    CLAIMED,
+    CONFIGURED,
+    DONE,
+    INSERTED,
+    RETRIED,
+    Event,
+    HeaderChange,
+)
 from raftq_cluster.service.events import rates
 from raftq_cluster.service.events.failure_runs import MIN_RECOVERED
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
-from raftq_cluster.service.events.tally import MAX_NEW_QUEUES, MAX_QUEUES
+from raftq_cluster.service.events.tally import MAX_NEW_QUEUES, MAX_QUEUES, NEW_PROGRESS, Tally
 from raftq_cluster.service.events.trends import (
     GROWING_STEPS,
     RECENT_STEPS,
@@ -31,7 +39,7 @@ def test_work_rates_does_not_scan_history_for_short_lived_queues(
 
     monkeypatch.setattr(rates, "range", counted, raising=False)
     work = WorkRates()
-    work.add(NOW_MS, [(INSERTED, f"/reply/{n}", "a", 0, "") for n in range(10_000)], (1, 0))
+    work.add(NOW_MS, [Event(INSERTED, f"/reply/{n}", "a", 0, "") for n in range(10_000)], (1, 0))
     work.end_second(NOW_MS + 1_000, (2, 0))
     assert steps <= rates.STEPS  # of the total alone
     assert len(work.histories) == MAX_QUEUES
@@ -42,7 +50,7 @@ def test_work_rates_admits_few_queues_per_second_and_keeps_busiest() -> None:
     work = WorkRates()
     for second in range(3):
         names = [f"/customer/{second}/{number}" for number in range(2 * MAX_QUEUES)]
-        raw = [(CLAIMED, name, "a", 1, "w", 5) for name in ["/busy", *names, "/busy"]]
+        raw = [Event(CLAIMED, name, "a", 1, "w", 5) for name in ["/busy", *names, "/busy"]]
         work.add(NOW_MS + second * 1_000, raw, (second, 0))
         work.end_second(NOW_MS + (second + 1) * 1_000, (second, 0))
     totals = work.totals((3, 0))
@@ -57,7 +65,7 @@ def test_work_rates_admits_few_queues_per_second_and_keeps_busiest() -> None:
 def test_work_rates_series_is_zero_for_idle_steps() -> None:
     work = WorkRates()
     for step in (0, 3, 3 + rates.STEPS):
-        work.add(NOW_MS + step * STEP_MS, [(INSERTED, "/q", "a", 0, "")], (step, 0))
+        work.add(NOW_MS + step * STEP_MS, [Event(INSERTED, "/q", "a", 0, "")], (step, 0))
     work.add_up()
     inserted = work.series(NOW_MS + 4 * STEP_MS, "/q", None)[0]
     assert inserted[-5:] == [1, 0, 0, 1, 0]
@@ -68,7 +76,9 @@ def count(work: WorkRates, step: int, **events: int) -> None:
     """Let a queue have some events in a step."""
     numbers = {"inserted": INSERTED, "claimed": CLAIMED, "done": DONE, "retried": RETRIED}
     raw = [
-        (numbers[kind], "/q", "a", 0, "", 0) for kind, many in events.items() for _ in range(many)
+        Event(numbers[kind], "/q", "a", 0, "", 0)
+        for kind, many in events.items()
+        for _ in range(many)
     ]
     work.add(NOW_MS + step * STEP_MS, raw, (step, 0))
     work.end_second(NOW_MS + step * STEP_MS + 1_000, (step, 0))
@@ -116,9 +126,9 @@ def test_failing_queues_reports_one_third_failures_within_30_seconds() -> None:
 def test_work_rates_totals_count_since_node_start() -> None:
     work = WorkRates()
     raw = [
-        (INSERTED, "/q", "a", 0, ""),
-        (CLAIMED, "/q", "a", 1, "w", 0),
-        (CONFIGURED, "/q", "", 0, ""),
+        Event(INSERTED, "/q", "a", 0, ""),
+        Event(CLAIMED, "/q", "a", 1, "w", 0),
+        Event(CONFIGURED, "/q", "", 0, ""),
     ]
     for index in (1, 2):
         work.add(NOW_MS, raw, (index - 1, 0))
@@ -132,6 +142,22 @@ def test_work_rates_totals_keep_busiest_queues_separate(
     work = WorkRates()
     for second in range(3):
         names = ["/mail", "/mail", f"/reply/{second}", f"/reply/{second}/b"]
-        raw = [(INSERTED, name, "a", 0, "") for name in names]
+        raw = [Event(INSERTED, name, "a", 0, "") for name in names]
         work.add(NOW_MS + second * 1_000, raw, (second, 0))
     assert work.totals((3, 0)) == {OTHERS: [6, 0, 0, 0, 0], "/mail": [6, 0, 0, 0, 0]}
+
+
+@pytest.mark.parametrize(
+    ("header", "is_new"),
+    [
+        (b'{"runs":1,"progress":1}', True),
+        (b'{"runs":2,"progress":11}', False),
+        (b'{"progress":11,"runs":2}', False),
+        (b'{"meta":{"progress":1}}', False),
+        (b'{"runs":2}', False),
+    ],
+)
+def test_note_headers_records_only_changed_progress(header: bytes, is_new: bool) -> None:
+    tally = Tally({})
+    tally.note_headers(NOW_MS, [HeaderChange("a", b'{"runs":1,"progress":11}', header)])
+    assert tally.progressed_at == ({NEW_PROGRESS + "a": NOW_MS} if is_new else {})

@@ -109,7 +109,7 @@ async def test_move_finishes_after_failure_at_any_step_and_never_reports_a_task_
 
 async def test_move_keeps_fifo_order_and_max_running():
     async with joined_shards(mail="mail") as shards:
-        await do(shards["main"], configure("/news", order="fifo")._replace(max_running=1))
+        await do(shards["main"], configure("/news", order="fifo", max_running=1))
         await put(shards["main"], *[("/news", str(number)) for number in range(10)])
         task = await claimed(shards["main"], "/news")
         await moved(shards, "news", "mail")
@@ -180,8 +180,8 @@ async def test_node_that_missed_a_move_does_not_report_a_task_lost():
         await moved(shards, "news", "mail")
         del owners.report
         shards.nodes["main"].server._announced.clear()
-        renewed, lost = await do(shards["sms"], renew(*map(target, tasks)))
-        assert ([row.id for row in renewed], lost) == (["y"], ())
+        outcome = await do(shards["sms"], renew(*map(target, tasks)))
+        assert ([row.id for row in outcome.renewed], outcome.lost) == (["y"], ())
         assert (await do(shards["sms"], renew(target(tasks[0])))).renewed
 
 

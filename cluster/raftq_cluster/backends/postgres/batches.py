@@ -1,17 +1,19 @@
 """Collect submitted operations into batches, one per log entry, and report failures to their callers."""
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, Sink
+from raftq_cluster.backends.segments import pack_segments
 from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import IMPORT, UPLOADED, Operation
+from raftq_cluster.core.operations import Import, Operation, Uploaded
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_RESPONSE: Final = "the database does not respond"
@@ -21,9 +23,10 @@ MAX_BYTES: Final = 2**20  # soft limit on the size of an entry
 
 
 class Proposal(NamedTuple):
-    """The operations of one call of ``submit``."""
+    """The operations of one call of ``submit``, as ``pack_segments`` returns them."""
 
     operations: Sequence[Operation]
+    data: bytes
     sink: Sink
     submitted_s: float  # event loop time of the call
 
@@ -36,10 +39,17 @@ class Proposal(NamedTuple):
         self.report(index, [NotDone(code, detail)] * len(self.operations))
 
 
+def pack_proposals(operations: Sequence[Operation], index: int, sink: Sink) -> list[Proposal]:
+    """Pack operations that are submitted now. See ``pack_segments``."""
+    now_s = asyncio.get_running_loop().time()
+    segments = pack_segments(operations, index, sink)
+    return [Proposal(decoded, data, its_sink, now_s) for (decoded, data), its_sink in segments]
+
+
 class Batch:
     """Proposals that become one entry of the log."""
 
-    def __init__(self, proposals: Sequence[Proposal], segments: Sequence[bytes], seed: int) -> None:
+    def __init__(self, proposals: Sequence[Proposal], seed: int) -> None:
         # The id of the log entry. If the batch is sent again, the database recognizes the retry by this id.
         self.id = uuid4()
         self.seed = seed
@@ -48,7 +58,7 @@ class Batch:
         # True if the batch must be appended even if its operations change nothing.
         self.must_be_logged = False
         # The timestamp is 0, because the database assigns the entry's time.
-        self.entry = encode_entry(0, seed, segments)
+        self.entry = encode_entry(0, seed, [proposal.data for proposal in proposals])
         # Large task values to insert into the table ``value``, by row id. Only a batch whose log entry is of the kind
         # ``VALUES`` has such values.
         self.values: dict[int, bytes] = {}
@@ -61,9 +71,10 @@ class Batch:
 
         An import submits each operation alone, so it is enough to check the first operation of each proposal.
         """
-        firsts: list[Any] = [proposal.operations[0] for proposal in self.proposals]
+        firsts = [proposal.operations[0] for proposal in self.proposals]
         return any(
-            (first.operation if first[0] == UPLOADED else first)[0] == IMPORT for first in firsts
+            isinstance(first.operation if isinstance(first, Uploaded) else first, Import)
+            for first in firsts
         )
 
     def outcomes_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
@@ -102,16 +113,13 @@ def next_batch(
     callback for the outcomes of those claims.
     """
     proposals: list[Proposal] = []
-    segments: list[bytes] = []
     operation_count = size = 0
     while waiting and operation_count < MAX_OPERATIONS and size < MAX_BYTES:
         proposal = waiting.popleft()
         proposals.append(proposal)
-        segments.append(encode_segment(proposal.operations))
         operation_count += len(proposal.operations)
-        size += len(segments[-1])
+        size += len(proposal.data)
     claims, sink = take_claims(chain.from_iterable([member.operations for member in proposals]))
     if claims:
-        proposals.append(Proposal(claims, sink, proposals[0].submitted_s))
-        segments.append(encode_segment(claims))
-    return Batch(proposals, segments, random.getrandbits(64))
+        proposals.append(Proposal(claims, encode_segment(claims), sink, proposals[0].submitted_s))
+    return Batch(proposals, random.getrandbits(64))

@@ -135,9 +135,10 @@ class DocSet:
 
 def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
     """Return the row of a doc, with the version, claimant and lease of its set's lock."""
-    version, claimant, at, _ = lock
-    # ``doc[3:]`` is value, encoding, created and modified.
-    return DocRow(namespace, doc.id, version, doc.key, doc.secondary_key, claimant, at, *doc[3:])
+    return DocRow(
+        namespace, doc.id, lock.version, doc.key, doc.secondary_key, lock.claimant, lock.at,
+        doc.value, doc.encoding, doc.created, doc.modified,
+    )  # fmt: skip
 
 
 class Namespace:

@@ -129,5 +129,4 @@ def _row(key: ErrorKey, count: int, first_ms: int, newest: list[Task]) -> Failur
 
 
 def _key_of(task: Task) -> ErrorKey:
-    fields = (task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))
-    return tuple.__new__(ErrorKey, fields)
+    return ErrorKey(task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))

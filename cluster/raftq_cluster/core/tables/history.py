@@ -8,22 +8,19 @@ History events are output of the state machine, not part of its state. So no ope
 applied hash do not include them. ``raftq_cluster.history`` stores them.
 """
 
-from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from raftq_cluster.core.events import CHANGED, EXPIRED, RELEASED, RETRIED
 from raftq_cluster.core.outcomes import LogPage, TaskRow
+from raftq_cluster.core.structs import Frozen
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_logs import TaskLogs
 
 MAX_JOURNAL_BYTES: Final = 4 * 2**20  # the most journal data that one history event carries
 _ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
-# Creating a named tuple with this function is twice as fast as calling its class.
-_new: Final = tuple.__new__
 
-
-class HistoryEvent(NamedTuple):
+class HistoryEvent(Frozen, frozen=True):
     """The end of an attempt or of a task.
 
     - ``kind`` is an event kind from ``core.events``, and ``by`` is the client that caused the event.
@@ -57,7 +54,7 @@ class HistoryEvents:
         self.claimed_at: dict[str, int] = {}  # by task id
 
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
-        """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
+        """Frozen an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
         Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Checking only the queue
         is not enough: if its history was turned off while the task ran, this call must still remove the task from
@@ -72,32 +69,10 @@ class HistoryEvents:
             del self.claimed_at[task.id]
         # Skip tasks in a done or dead-letter queue: their history event was recorded when they were moved there.
         if retention_ms and queue.role not in ("done", "dead_letter"):
-            fields: tuple[Any, ...] = (
-                kind,
-                by,
-                retention_ms,
-                started,
-                task.row(),
-                after,
-                b"",
-                None,
-                b"",
-            )
-            self.events.append(_new(HistoryEvent, fields))
+            self.events.append(HistoryEvent(kind, by, retention_ms, started, task.row(), after))
 
     def attach_journal(self, logs: TaskLogs) -> None:
         """Attach a workflow's journal to the last event, if that event ends the workflow and not just one attempt."""
         event = self.events[-1]
         if logs.journal.end and event.kind not in _ENDS_ATTEMPT_ONLY:
             self.events[-1] = event._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
-
-    def attach_reports(self, first: int, by_id: Mapping[str, tuple[bytes, bytes]]) -> None:
-        """Attach each task's reported result and log to its events in ``self.events[first:]``.
-
-        ``by_id`` maps a task's id to ``(result, log)``.
-        """
-        for position in range(first, len(self.events)):
-            event = self.events[position]
-            if event.before.id in by_id:
-                result, log = by_id[event.before.id]
-                self.events[position] = event._replace(result=result, log=log)

@@ -36,7 +36,7 @@ class RetryingCaller:
         """Return an unguessable idempotency key, so that no other client can use it first or delete it."""
         return f"entroq.{secrets.token_hex(16)}"
 
-    async def run(self, service: ServiceApi, operation: Any) -> tuple[int, Outcome]:
+    async def run(self, service: ServiceApi, operation: op.Operation) -> tuple[int, Outcome]:
         """Run an operation whose key is from :meth:`new_key`. Retry for up to ``RETRY_TIMEOUT_S``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RETRY_TIMEOUT_S

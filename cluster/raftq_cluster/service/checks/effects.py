@@ -163,7 +163,7 @@ EFFECTS: Final[dict[int, Effects]] = {
     op.CLAIM_DOCS: Effects(
         needs=lambda claim, _: [(CLAIM, doc_set.namespace, True) for doc_set in claim.sets],
         # A claim that shares the lease of a task needs ``read`` on that task's queue.
-        may_need=lambda claim, _: READ if claim.task[0] else 0,
+        may_need=lambda claim, _: 0 if claim.task is None else READ,
         stores_data=op.can_grow,
         stores_keys=_never,
     ),
@@ -176,7 +176,7 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_keys=_never,
     ),
     op.CHANGE_SETTINGS: Effects(
-        needs=lambda change, _: [(ADMIN, change.settings.pattern, False)],
+        needs=lambda change, _: [(ADMIN, change.pattern, False)],
         may_need=lambda _change, _: 0,
         stores_data=_never,
         stores_keys=_never,

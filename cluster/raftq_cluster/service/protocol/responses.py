@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType, convert, json
+from msgspec.structs import asdict
 
 from raftq.wire import docs, membership, task_logs
 from raftq.wire import documents as wire
@@ -263,7 +264,7 @@ def doc_document(row: DocRow, *, with_value: bool) -> wire.Doc:
 
 def set_document(row: SetRow) -> wire.DocSet:
     """Return the document for the lock on a set of docs."""
-    return wire.DocSet(**row._asdict())
+    return wire.DocSet(**asdict(row))
 
 
 def _docs(rows: Iterable[DocRow], *, with_value: bool) -> list[wire.Doc]:

@@ -55,7 +55,9 @@ def log_parts_of(document: wire.ModifyRequest, limits: Limits) -> op.More:
         check_id(trim.id, f"trims[{position}].id")
     trims = [op.Trim(trim.id, trim.log, trim.position) for trim in document.trims]
     posts = [_post_of(post, f"posts[{at}]") for at, post in enumerate(document.posts)]
-    return op.More(appends=appends, trims=trims, posts=posts, emits=_emits_of(document.emits))
+    emits = _emits_of(document.emits)
+    # An unused part must be (), because an empty list would take space in the log.
+    return op.More(appends=appends or (), trims=trims or (), posts=posts or (), emits=emits or ())
 
 
 def _emits_of(documents: list[wire.Emit]) -> list[op.Emit]:

@@ -52,7 +52,7 @@ def test_attributed_insert_holds_no_lease() -> None:
     row = table.tasks("/q")[0]
     (lost,) = table.do(renew(target(row), claimant="maker")).lost
     assert lost.reason == CLAIMED
-    (failed,) = table.refusal(claim_docs(held("k"), task=("a", 0, ""))).failed
+    (failed,) = table.refusal(claim_docs(held("k"), task=op.Depend("a", 0))).failed
     assert failed.part == "task"
     table.delete(row, claimant="somebody else")
     assert table.queues() == []

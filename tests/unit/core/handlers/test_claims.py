@@ -119,7 +119,7 @@ def test_claim_without_lease_uses_queue_default() -> None:
     table.insert("/a")
     table.insert("/b")
     table.configure("/b", lease_ms=7_000)
-    leases = [table.claim_one(queue, lease_ms=0).at - table.now_ms for queue in ("/a", "/b")]
+    leases = [table.claim_one(queue, lease_ms=None).at - table.now_ms for queue in ("/a", "/b")]
     assert leases == [60_000, 7_000]
 
 

@@ -140,7 +140,9 @@ def test_modify_reports_every_failed_part_and_changes_nothing() -> None:
             ],
         )
     )
-    assert [tuple(part)[:5] for part in refused.failed] == [
+    assert [
+        (part.part, part.position, part.id, part.reason, part.version) for part in refused.failed
+    ] == [
         ("delete", 0, "none", "missing", -1),
         ("doc_insert", 0, "old", "exists", -1),
         ("doc_insert", 1, "x", "claimed", 1),
@@ -231,7 +233,9 @@ def test_claim_docs_is_all_or_nothing() -> None:
     table.put_doc("a")
     table.hold("taken", claimant="w2")
     refused = table.refusal(claim_docs(held("k"), held("taken")))
-    assert [tuple(part)[:4] for part in refused.failed] == [("doc_claim", 1, "", "claimed")]
+    assert [(part.part, part.position, part.id, part.reason) for part in refused.failed] == [
+        ("doc_claim", 1, "", "claimed")
+    ]
     assert table.docs()[0].claimant == ""
     table.pass_ms(30_000)
     assert [row.version for row in table.hold("k", "taken").sets] == [1, 2]
@@ -242,26 +246,26 @@ def test_claim_docs_can_inherit_task_lease() -> None:
     table.insert("/q", "t")
     task = table.claim_one("/q", lease_ms=7_777)
     for queue in ("", "/q"):
-        claimed = table.hold("k", lease_ms=0, task=("t", task.version, queue))
+        claimed = table.hold("k", task=op.Depend("t", task.version, queue))
         assert claimed.sets[0].at == task.at
 
 
 @pytest.mark.parametrize(
     ("task", "reason"),
     [
-        (("none", 1, ""), "missing"),
-        (("t", 0, ""), "version"),
-        (("t", 1, "/other"), "missing"),
+        (op.Depend("none", 1), "missing"),
+        (op.Depend("t", 0), "version"),
+        (op.Depend("t", 1, "/other"), "missing"),
     ],
 )
-def test_claim_docs_rejects_mismatched_task(task: tuple[str, int, str], reason: str) -> None:
+def test_claim_docs_rejects_mismatched_task(task: op.Depend, reason: str) -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.claim_one("/q")
     table.hold("k", claimant="w2")
     refused = table.refusal(claim_docs(held("k"), task=task))
-    assert [tuple(part)[:4] for part in refused.failed] == [
-        ("task", 0, task[0], reason),
+    assert [(part.part, part.position, part.id, part.reason) for part in refused.failed] == [
+        ("task", 0, task.id, reason),
         ("doc_claim", 0, "", "claimed"),
     ]
 
@@ -271,14 +275,13 @@ def test_claim_docs_rejects_task_with_expired_lease() -> None:
     table.insert("/q", "t")
     table.claim_one("/q", lease_ms=1_000)
     table.pass_ms(1_000)
-    assert table.refusal(claim_docs(held("k"), task=("t", 1, ""))).failed[0].reason == "version"
+    assert (
+        table.refusal(claim_docs(held("k"), task=op.Depend("t", 1))).failed[0].reason == "version"
+    )
 
 
-@pytest.mark.parametrize(
-    "operation", [claim_docs(held("k"), held("k")), claim_docs(held("k"), lease_ms=0)]
-)
-def test_claim_docs_rejects_invalid_request(operation: op.ClaimDocs) -> None:
-    assert DocTable().refusal(operation).code == "invalid"
+def test_claim_docs_rejects_repeated_set() -> None:
+    assert DocTable().refusal(claim_docs(held("k"), held("k"))).code == "invalid"
 
 
 def test_set_lease_renews_and_releases_empty_set() -> None:

@@ -246,7 +246,7 @@ def test_status_is_limited(table):
 
 def test_import_refuses_suspended_task_that_is_held(table):
     row = table.started()._replace(optional=OptionalFields(suspended=True))
-    records = [(snapshot.QUEUE, QUEUE, 1, False), (snapshot.WAITING, 1, row)]
+    records = [(snapshot.QUEUE, QUEUE, 1, False), (snapshot.WAITING, 1, row.stored())]
     with pytest.raises(MachineError, match="suspended but not delayed"):
         RecordLoader(Machine()).take(records)
 

@@ -53,8 +53,10 @@ def test_restricted_transact_reports_first_missing_permission() -> None:
 
 def test_restricted_claim_docs_requires_readable_task() -> None:
     tasks = table()
-    assert isinstance(tasks.do(guarded(claim_docs(held("k"), task=("/seen", 1, "")))), DocsClaimed)
+    assert isinstance(
+        tasks.do(guarded(claim_docs(held("k"), task=op.Depend("/seen", 1)))), DocsClaimed
+    )
     for id_ in ("/hidden", "none"):
-        outcome = tasks.do(guarded(claim_docs(held("k"), task=(id_, 1, ""))))
+        outcome = tasks.do(guarded(claim_docs(held("k"), task=op.Depend(id_, 1))))
         assert isinstance(outcome, Refused)
         assert [(part.id, part.reason) for part in outcome.failed] == [(id_, "missing")]

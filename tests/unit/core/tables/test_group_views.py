@@ -1,11 +1,15 @@
 """What listings and snapshots read of a queue with groups."""
 
+import gc
 from collections.abc import Callable, Iterable
 from unittest.mock import patch
 
 import pytest
 from tests.support.state_machine.task_table import TaskTable
+from tests.support.state_machine.workflow_table import QUEUE, WorkflowTable
 
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import ReadyTasks
 
@@ -111,3 +115,33 @@ def test_saved_shares_ignores_later_changes(change: str) -> None:
         groups.set_mark("a", 7)
     assert list(marks()) != expected
     assert list(view) == expected
+
+
+@pytest.mark.parametrize(("change", "turns"), [("prefer_twin", 0), ("refund_turn", 2)])
+def test_saved_shares_ignores_later_changes_of_spare_turns(change: str, turns: int) -> None:
+    table = WorkflowTable()
+    # Only a group with a workflow that is ready to resume gets spare turns.
+    table.change(table.started(group="a"), arrival=op.DELAY)
+    groups = table.machine.queues[QUEUE].use_groups()
+    groups.refund_turn("a")
+    saved = groups.saved_shares()
+    assert saved is not None
+    if change == "prefer_twin":
+        groups.prefer_twin(groups.group_for("a"), table.machine.prng)
+    else:
+        groups.refund_turn("a")
+    assert groups.group_for("a").spare_turns == turns
+    assert list(saved.marks) == [("a", 0, 1)]
+
+
+def test_saved_shares_keeps_no_group_that_is_created_later() -> None:
+    """A group that runs empty is a new object for each task, and an export can stay open for minutes."""
+    table = table_with_groups()
+    table.pass_ms(1_000)
+    table.delete(table.task("y0"))
+    saved = table.machine.queues["/q"].use_groups().saved_shares()
+    assert saved is not None
+    for _ in range(20):
+        table.delete(table.insert("/q", group="brief"))
+    assert not any(type(item) is Group and item.name == "brief" for item in gc.get_objects())
+    assert sorted(name for name, _, _ in saved.marks) == list("abcxy")

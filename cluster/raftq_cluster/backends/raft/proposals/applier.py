@@ -214,16 +214,14 @@ class Applier:
             segments = [proposal.operations for proposal in proposals]
         else:
             now_ms, seed, known, segments = self.decode(command)
-        local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
-        unread: set[int] = set()  # positions of the proposals that this node need not answer
-        for position, proposal in enumerate(known):
-            # If the proposal is unknown here or was forwarded by another node, this node has no client to answer.
-            if proposal is None or proposal.forwarded_by:
-                unread.add(position)
-            else:
-                local[position] = proposal
+        # The proposals of this node's own clients, by position in the entry.
+        local = {
+            position: proposal
+            for position, proposal in enumerate(known)
+            if proposal is not None and not proposal.forwarded_by
+        }
         try:
-            applied = self.machine.apply_without_hash(index, now_ms, seed, segments, unread)
+            applied = self.machine.apply_without_hash(index, now_ms, seed, segments)
         except Exception as error:  # any error is fatal, because the state may be half changed
             self.poison = PoisonEntryError(index, error)
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
@@ -294,6 +292,8 @@ def _notify_events(
             listener.applied(index, machine.now_ms, applied.events)
         if applied.logged:
             listener.logged(machine.now_ms, applied.logged)
+        if applied.header_changes:
+            listener.headers_changed(machine.now_ms, applied.header_changes)
         if applied.history:
             listener.record_history(index, machine.now_ms, applied.history)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers

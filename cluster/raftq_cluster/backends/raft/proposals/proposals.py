@@ -2,7 +2,7 @@
 
 Each call to the backend's ``submit`` passes some operations and a *sink*, the callback for their outcomes. The
 operations become one proposal, or several if they do not fit into one log entry. The sink is called once in either
-case. An operation that cannot be encoded, or is too large to replicate, is refused here and never reaches the log.
+case. An operation that is malformed, or too large to replicate, never reaches the log; see ``backends/segments``.
 
 A proposal is identified by its *origin*: the process that received it from a client, and a number. The log entry
 contains the origin, so each node finds its own proposals when it applies the entry. A proposal is in one of two states:
@@ -24,10 +24,9 @@ from typing import Final
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.backends.raft.log_entries import Origin
 from raftq_cluster.backends.raft.messages import ProposalRow
+from raftq_cluster.backends.segments import pack_segments
 from raftq_cluster.backends.sinks import discard_outcomes
-from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.core.outcomes import Outcome, Refused
 
 # The most operations in one entry. Applying an operation and responding takes 4 to 7 us, so an entry blocks the event
 # loop for 1 to 2 ms.
@@ -35,9 +34,6 @@ MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. An entry of this size adds only a millisecond or two to a disk sync, and fits into one
 # message to a peer. A single larger operation gets an entry of its own.
 MAX_ENTRY_BYTES: Final = 1 << 20
-# The size limit of an operation: a little more than the largest request body. ``backends/uploads`` splits such a large
-# operation into parts for the log. It is sent in one piece only when it is forwarded to another shard.
-MAX_OPERATION_BYTES: Final = 70 << 20
 # Limits the total size of a node's pending proposals, and separately the size of the leader's queue. This is only a
 # safety net, because callers have their own limits.
 MAX_PENDING_BYTES: Final = 256 << 20
@@ -46,13 +42,6 @@ MAX_FORWARD_BYTES: Final = 1 << 20
 # A proposal fails if it is not applied within this time, plus an allowance for slow disks and networks. It fails sooner
 # if the node finds that it cannot serve requests (``readiness``).
 WAIT_S: Final = 5.0
-_MALFORMED: Final = Refused("invalid", "the operation has a value that cannot be stored")
-_TOO_LARGE: Final = Refused(
-    "too_large",
-    f"an operation may take at most {MAX_OPERATION_BYTES} bytes of the log",
-    limit_name="max_operation_bytes",
-    limit=MAX_OPERATION_BYTES,
-)
 
 
 class Proposal:
@@ -103,71 +92,9 @@ def forwarded_proposal(
 
 
 def pack_proposals(operations: Sequence[Operation], index: int, sink: Sink) -> list[Proposal]:
-    """Pack operations into proposals, in order.
-
-    If none of the operations can be logged, ``sink`` is called at once with their refusals and the log index ``index``.
-    """
-    # Fast path: all operations fit into one proposal, so no outcomes need to be merged.
-    if len(operations) <= MAX_ENTRY_OPERATIONS:
-        data = _try_encode(operations)
-        if data is not None and len(data) <= MAX_ENTRY_BYTES:
-            return [Proposal(operations, data, sink)]
-    pieces = _split(operations)
-    joining = JoiningSink(len(pieces), sink)
-    proposals = []
-    for position, (piece, result) in enumerate(pieces):
-        if isinstance(result, Refused):
-            joining.add_outcomes(position, index, [result])
-        else:
-            proposals.append(Proposal(piece, result, joining.sink_of(position)))
-    return proposals
-
-
-# Consecutive operations with their encoding, or a single operation with the reason why it cannot be logged.
-_Piece = tuple[Sequence[Operation], bytes | Refused]
-
-
-def _split(operations: Sequence[Operation]) -> list[_Piece]:
-    """Split the operations in halves until each piece fits into an entry or is a single operation."""
-    if len(operations) <= MAX_ENTRY_OPERATIONS:
-        data = _try_encode(operations)
-        if data is not None and len(data) <= MAX_ENTRY_BYTES:
-            return [(operations, data)]
-        if len(operations) == 1:
-            if data is None:
-                return [(operations, _MALFORMED)]
-            if len(data) > MAX_OPERATION_BYTES:
-                return [(operations, _TOO_LARGE)]
-            return [(operations, data)]  # a large operation gets an entry of its own
-    half = len(operations) // 2
-    return _split(operations[:half]) + _split(operations[half:])
-
-
-def _try_encode(operations: Sequence[Operation]) -> bytes | None:
-    try:
-        return encode_segment(operations)
-    except (TypeError, ValueError, OverflowError, IndexError):
-        return None
-
-
-class JoiningSink:
-    """Collects the outcomes of several proposals, and calls one sink with all of them in their original order."""
-
-    def __init__(self, parts: int, sink: Sink) -> None:
-        self._parts: list[Sequence[Outcome]] = [()] * parts
-        self._missing = parts  # how many parts have no outcomes yet
-        self._sink = sink
-        self._index = 0  # the highest log index of the parts so far
-
-    def sink_of(self, position: int) -> Sink:
-        return lambda index, outcomes: self.add_outcomes(position, index, outcomes)
-
-    def add_outcomes(self, position: int, index: int, outcomes: Sequence[Outcome]) -> None:
-        self._parts[position] = outcomes
-        self._index = max(self._index, index)
-        self._missing -= 1
-        if not self._missing:
-            self._sink(self._index, [outcome for part in self._parts for outcome in part])
+    """Pack operations into proposals that each fit into a log entry. See ``pack_segments``."""
+    segments = pack_segments(operations, index, sink, MAX_ENTRY_OPERATIONS, MAX_ENTRY_BYTES)
+    return [Proposal(decoded, data, its_sink) for (decoded, data), its_sink in segments]
 
 
 # --- pending proposals: in the leader's queue, at their own node, and forwarded ---------------
