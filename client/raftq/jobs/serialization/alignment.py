@@ -95,8 +95,10 @@ def _omissions(value: Any, json: Any) -> Iterator[tuple[Any, str, dict[str, Any]
 def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[tuple[Any, Any]]:
     """Yield (part, JSON) for each part of ``value`` that is encoded as an array or an object, the innermost first."""
     if isinstance(json, list | tuple | dict) and not isinstance(value, skipped):
+        if getattr(type(value), "__pydantic_root_model__", False):  # it has the JSON of its root
+            yield from _aligned(value.root, json, skipped)
         # Most rows and lists have only scalars, and this test is much faster than pairing their parts.
-        if not SCALARS.issuperset(map(type, json.values() if isinstance(json, dict) else json)):
+        elif not SCALARS.issuperset(map(type, json.values() if isinstance(json, dict) else json)):
             for part, encoded in _parts_of(value, json):
                 if type(encoded) not in SCALARS:
                     yield from _aligned(part, encoded, skipped)
@@ -106,8 +108,6 @@ def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[
 def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
     """Pair each direct item or field of a value with its JSON. Skip parts that a custom serializer has rearranged."""
     cls: Any = type(value)
-    if is_model(cls) and cls.__pydantic_root_model__:
-        return [(value.root, json)]
     if not isinstance(json, dict):
         is_aligned = isinstance(value, list | tuple | deque | set | frozenset)
         return zip(value, json, strict=True) if is_aligned and len(value) == len(json) else ()
