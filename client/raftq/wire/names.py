@@ -96,6 +96,7 @@ def dead_letter_queue(queue: str) -> str:
     return companion_queue(queue, _DEAD_LETTER_SUFFIX)
 
 
+@lru_cache(maxsize=1_024)  # each completion of a kept job asks
 def done_queue(queue: str) -> str:
     """Return the name of a work queue's done queue."""
     return companion_queue(queue, _DONE_SUFFIX)

@@ -16,7 +16,17 @@ from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OptionalFields, headers_of
+from raftq_cluster.core.field_types import (
+    OptionalFields,
+    after_needs_of,
+    expires_ms_of,
+    has_feature_state,
+    headers_of,
+    job_header_of,
+    keep_ms_of,
+    key_of,
+    result_of,
+)
 from raftq_cluster.core.log_records import LogRecord, records_of
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
@@ -77,34 +87,41 @@ def task_document(
         task.after = row.after.split() or UNSET
         task.group = row.group or UNSET
     if row.optional:
-        optional = OptionalFields(*row.optional)
-        task.expires_ms = optional.expires_ms or UNSET
-        task.keep_ms = optional.keep_ms or UNSET
-        task.key = optional.key or UNSET
-        task.cancelled = optional.cancelled or UNSET
-        task.replaced = optional.replaced or UNSET
-        task.duplicate = optional.duplicate or UNSET
-        task.after_needs = optional.after_needs or UNSET
-        task.reason_code = optional.reason_code or UNSET
-        task.parent = optional.parent or UNSET
-        task.suspended = optional.suspended or UNSET
-        task.batch = optional.batch or UNSET
-        task.max_batch = optional.max_batch or UNSET
-        if optional.schedule:
-            task.schedule = optional.schedule.partition(" ")[2]
-            task.scheduled_at = optional.scheduled_at
-        if with_value and optional.headers:
-            task.headers = decode_headers(optional.headers)
-        if with_value and optional.job_header:
-            task.job_header = Raw(loaded(optional.job_header))
-        if with_value and optional.result:
-            task.result = Raw(loaded(optional.result))
+        _add_optional_fields(task, row.optional, with_value=with_value)
     if now_ms:
         task.state = state_of(row, now_ms)
         task.function = work_queue_of(row.queue, row.origin) if row.kind else UNSET
     if with_value:
         _embed_value(task, row.data, row.encoding)
     return task
+
+
+def _add_optional_fields(task: wire.Task, optional: Sequence[Any], *, with_value: bool) -> None:
+    task.expires_ms = expires_ms_of(optional) or UNSET
+    task.keep_ms = keep_ms_of(optional) or UNSET
+    task.key = key_of(optional) or UNSET
+    task.after_needs = after_needs_of(optional) or UNSET
+    if with_value:
+        if headers := headers_of(optional):
+            task.headers = decode_headers(headers)
+        if job_header := job_header_of(optional):
+            task.job_header = Raw(loaded(job_header))
+        if result := result_of(optional):
+            task.result = Raw(loaded(result))
+    if not has_feature_state(optional):
+        return
+    fields = OptionalFields(*optional)
+    task.cancelled = fields.cancelled or UNSET
+    task.replaced = fields.replaced or UNSET
+    task.duplicate = fields.duplicate or UNSET
+    task.reason_code = fields.reason_code or UNSET
+    task.parent = fields.parent or UNSET
+    task.suspended = fields.suspended or UNSET
+    task.batch = fields.batch or UNSET
+    task.max_batch = fields.max_batch or UNSET
+    if fields.schedule:
+        task.schedule = fields.schedule.partition(" ")[2]
+        task.scheduled_at = fields.scheduled_at
 
 
 def add_preview(task: wire.Task, row: TaskRow, max_bytes: int) -> None:
