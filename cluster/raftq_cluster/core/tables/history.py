@@ -54,7 +54,7 @@ class HistoryEvents:
         self.claimed_at: dict[str, int] = {}  # by task id
 
     def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
-        """Frozen an event that takes a task from its holder or out of its queue. Call this before the task changes.
+        """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
         Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Checking only the queue
         is not enough: if its history was turned off while the task ran, this call must still remove the task from
