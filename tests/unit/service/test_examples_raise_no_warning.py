@@ -1,4 +1,4 @@
-"""Each program in ``docs/examples`` serves light traffic for a virtual hour, and the checks report no problem."""
+"""Each app in ``docs/examples`` serves light traffic for a virtual hour, and the checks report no problem."""
 
 import sys
 from contextlib import closing
@@ -13,7 +13,8 @@ from raftq.testing import InMemoryApp
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[3] / "docs/examples"
-NAMES = sorted(path.stem for path in EXAMPLES.glob("[a-z]*"))
+# The word count is not a service, and dead-letters a task on purpose.
+NAMES = sorted({path.stem for path in EXAMPLES.glob("[a-z]*")} - {"word_count"})
 START = datetime(2030, 1, 1, 2, 45, tzinfo=UTC)  # the nightly schedules run at 03:00
 MINUTES_BETWEEN_REQUESTS = 15  # longer than any check waits before it warns
 
