@@ -217,7 +217,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 
         Pass at most one of ``at``, ``delay`` and ``lease``. With ``at`` or ``delay``, the task is no longer claimed,
         and is ready at that time. With ``lease``, you hold it for that long from now. With ``after``, the task is ready
-        when the tasks with these ids have ended, or ``delay`` after that.
+        when the tasks with these ids have ended, or ``delay`` after that. Otherwise your lease continues, even in
+        another queue, so pass ``delay=0`` to hand the task to the next stage of a pipeline.
 
         ``reset_claims`` sets the number of claims to 0. The task then counts as never started, so a job whose
         ``expires`` has passed does not run.
