@@ -3,6 +3,7 @@
 import ast
 import os
 import re
+import subprocess
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -229,6 +230,12 @@ def test_scripts_are_executable() -> None:
     scripts = [path for path in files() if path.parts[0] in {"scripts", ".ci"} and not path.suffix]
     assert {path.name for path in scripts} >= {"run", "test", "check", "bench", "lint", "venv"}
     assert [str(path) for path in scripts if not os.access(ROOT / path, os.X_OK)] == []
+
+
+def test_e2e_says_when_to_run_each_suite() -> None:
+    listing = subprocess.check_output([ROOT / "scripts/e2e"], text=True)
+    explained = re.findall(r"^  (\S+) .*\n +Run it after ", listing, re.MULTILINE)
+    assert set(explained) == {suite.name for suite in (ROOT / "scripts/e2e.d").iterdir()}
 
 
 def test_scripts_that_are_named_exist() -> None:
