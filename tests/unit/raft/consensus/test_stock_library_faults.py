@@ -1,7 +1,7 @@
 """The faults of the stock Raft library that raftq works around, shown on the library as released.
 
-Each test passes while the fault exists. If a release fixes one, its test fails, and the workaround (listed in the Raft
-backend's ``DESIGN.md``) can be removed.
+Each test passes while the fault exists. If a release fixes one, its test fails, and the workaround (listed in
+decision 1 in ``cluster/decisions``) can be removed.
 """
 
 import os

@@ -3,7 +3,7 @@
 This module adds three rules that PySyncObj lacks. A pre-vote keeps a returning node from deposing a healthy leader. A
 node refuses to vote while its leader is alive. Each voter's vote counts only once.
 
-An election goes back and forth between the core (PySyncObj) and this module:
+An election goes back and forth between PySyncObj and this module:
 
 1. The core's election timer expires, and it calls ``may_elect``. That requests pre-votes, and returns False.
 2. When a majority has granted them, ``on_pre_vote`` expires the timer again. This time ``may_elect`` returns True.

@@ -1,7 +1,8 @@
 """Run Raft between this node and its peers.
 
-The *core* is the Raft implementation of the library PySyncObj. ``Consensus`` wraps it and adds the safety checks that
-it lacks, which decision 1 in ``cluster/decisions`` lists. Each message from a peer is checked before the core gets it.
+PySyncObj runs only elections and timers, behind the wrapper ``pysyncobj_core``, which the code calls the *core*.
+``Consensus`` adds the rest of Raft, and the safety checks that the library lacks, which decision 1 in
+``cluster/decisions`` lists. Each message from a peer is checked before the core gets it.
 In each iteration of its loop, the engine calls ``tick`` and then ``send_round``.
 
 Outgoing messages are sent at different times:

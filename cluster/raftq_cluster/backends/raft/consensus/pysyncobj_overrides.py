@@ -259,7 +259,7 @@ class _IdlePoller:
 class _ForbiddenSerializer:
     """Replaces PySyncObj's snapshot serializer, which must never run, so any use raises an error.
 
-    ``../DESIGN.md`` lists that serializer's faults as D5, D7 and S7.
+    Decision 1 in ``cluster/decisions`` lists that serializer's faults as D5, D7 and S7.
     """
 
     def __getattr__(self, name: str) -> Any:
