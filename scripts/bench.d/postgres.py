@@ -1,10 +1,10 @@
-"""Compare the throughput of a node on PostgreSQL with that of other queues on the same server.
+"""Compare the throughput of a node on PostgreSQL with that of other queues on PostgreSQL.
 
-usage: postgres.py [--in-flight N] [--seconds S] [--no-peers] [--beside COMMIT [--runs N]]
+usage: postgres.py [--in-flight N] [--seconds S] [--runs N] [--no-peers] [--beside COMMIT]
 
-A PostgreSQL server of its own, with fsync and synchronous_commit on. A cycle is insert, claim and delete, each
-acknowledged before the next is sent. The other queues (PgQueuer, Procrastinate) run by their own producers and workers,
-installed in a separate environment on the first run.
+The systems alternate, each on a new PostgreSQL server with fsync and synchronous_commit on. A cycle is insert, claim
+and delete, each acknowledged before the next is sent. The other queues (PgQueuer, Procrastinate) run by their own
+producers and workers, installed in a separate environment on the first run.
 
 With --beside, nodes of this version and of that commit alternate on the same server, each with its own schema. The
 exit code is 1 if this version has less than 90 % of the other's throughput.
@@ -17,13 +17,14 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from comparison import python_with
+from comparison import RAFTQ, Quantity, compare, python_with, with_version
 from tests.support.postgres.server import PostgresServer
 from tests.support.processes.node import NodeProcess, run_raftqd
 
@@ -31,7 +32,7 @@ from bench_table.earlier import unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
-PEERS = {"pgqueuer": 5_000, "procrastinate": 2_000}  # job counts that take a few seconds each
+PEERS = {"PgQueuer": 5_000, "Procrastinate": 2_000}  # job counts that take a few seconds each
 HERE = Path(__file__).resolve().parent
 PEER_S = 300.0
 MIN_RATIO = 0.9
@@ -51,10 +52,10 @@ def run(*command: str) -> str:
     return done.stdout
 
 
-def own_figures(
+def own_rate(
     server: PostgresServer, in_flight: int, seconds: float, sources: dict[str, str] | None = None
-) -> list[dict[str, Any]]:
-    """Measure a node on a new schema. ``sources`` is the environment that selects another version."""
+) -> float:
+    """Return the cycles per second on a new schema. ``sources`` is the environment that selects another version."""
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
         database = (
             "--postgres-dsn",
@@ -67,23 +68,17 @@ def own_figures(
         with NodeProcess(Path(folder) / "data", *flags, env=sources) as node:
             client = str(HERE / "text_client.py")
             load = ("--in-flight", str(in_flight), "--seconds", str(seconds))
-            figures: list[dict[str, Any]] = json.loads(
-                run(sys.executable, client, node.facts["text"], *load)
-            )
-    for figure in figures:
-        figure["name"] = f"postgres: {figure['name']}"
-        figure.pop("cpu_s")  # the client's CPU time says little without that of node and database
-        figure.pop("cycles")
-    return figures
+            figures = json.loads(run(sys.executable, client, node.facts["text"], *load))
+    return float(figures[0]["value"])
 
 
-def compare(server: PostgresServer, given: argparse.Namespace) -> int:
+def compare_versions(server: PostgresServer, given: argparse.Namespace) -> int:
     """Print the throughput of both versions, run by run, and return the exit code."""
     ratios = []
     with unpacked(given.beside) as earlier, unpacked(None) as ours:
         for _ in range(given.runs):
             new, old = (
-                own_figures(server, given.in_flight, given.seconds, sources)[0]["value"]
+                own_rate(server, given.in_flight, given.seconds, sources)
                 for sources in (ours, earlier)
             )
             print(f"this version {new:.0f} cycles/s, {given.beside} {old:.0f} cycles/s", flush=True)
@@ -93,19 +88,37 @@ def compare(server: PostgresServer, given: argparse.Namespace) -> int:
     return int(ratio < MIN_RATIO)
 
 
-def peer_figure(server: PostgresServer, name: str, own: float) -> dict[str, Any]:
-    python = python_with("postgres-peers")
-    if name == "pgqueuer":
+def peer_rate(server: PostgresServer, name: str) -> float:
+    python, package = python_with("postgres-peers"), name.lower()
+    if package == "pgqueuer":
         run(python, "-m", "pgqueuer", "--pg-dsn", server.dsn, "install")
-    output = run(python, str(HERE / "postgres_library.py"), name, server.dsn, str(PEERS[name]))
-    rate = json.loads(output.splitlines()[-1])["jobs_a_second"]
-    return {
-        "name": f"postgres: {name}, its own worker",
-        "value": rate,
-        "unit": "cycles/s",
-        "better": "higher",
-        "note": f"raftq does {own / rate:.1f} times as many",
-    }
+    output = run(python, str(HERE / "postgres_library.py"), package, server.dsn, str(PEERS[name]))
+    return float(json.loads(output.splitlines()[-1])["jobs_a_second"])
+
+
+def peer_with_version(name: str) -> str:
+    code = f"import importlib.metadata as m; print(m.version({name!r}))"
+    return with_version(name, python_with("postgres-peers"), "-c", code)
+
+
+@contextmanager
+def new_server() -> Iterator[PostgresServer]:
+    server = PostgresServer(SERVER)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.remove()
+
+
+def measure(system: str, given: argparse.Namespace) -> dict[Quantity, float]:
+    """Measure raftq, or a peer such as ``"PgQueuer 1.6"``, on a new server."""
+    with new_server() as server:
+        if system == RAFTQ:
+            rate = own_rate(server, given.in_flight, given.seconds)
+        else:
+            rate = peer_rate(server, system.partition(" ")[0])
+    return {Quantity("PostgreSQL", "cycles/s"): rate}
 
 
 def main() -> None:
@@ -117,17 +130,11 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=5)
     given = parser.parse_args()
     os.environ["PYTHONPATH"] = ""
-    server = PostgresServer(SERVER)
-    try:
-        server.start()
-        if given.beside:
-            raise SystemExit(compare(server, given))
-        figures = own_figures(server, given.in_flight, given.seconds)
-        if not given.no_peers:
-            figures += [peer_figure(server, name, figures[0]["value"]) for name in PEERS]
-    finally:
-        server.remove()
-    print(json.dumps(figures))
+    if given.beside:
+        with new_server() as server:
+            raise SystemExit(compare_versions(server, given))
+    peers = [] if given.no_peers else [peer_with_version(name) for name in PEERS]
+    print(json.dumps(compare(peers, lambda system: measure(system, given), given.runs)))
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import psycopg
-from postgres import ROOT, SERVER, own_figures
+from postgres import ROOT, SERVER, own_rate
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import PostgresServer
 from tests.support.processes.cluster import until
@@ -133,7 +133,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name:
             folder = Path(name)
             dsn = server.start().dsn
-            figures = own_figures(server, 256, 10 * scale, SOURCES)[:1]
+            rate = own_rate(server, 256, 10 * scale, SOURCES)
             pooler = Pooler(folder, server.port)
             costs = (
                 ("enqueue behind PgBouncer", asyncio.run(round_trips(folder, pooler)), "round trips"),
@@ -142,6 +142,7 @@ def main() -> None:
             )  # fmt: skip
     finally:
         server.remove()
+    figures = [{"name": "postgres: 256 in flight", "value": rate, "unit": "cycles/s"}]
     for what, value, unit in costs:
         figures.append(
             {"name": f"postgres: {what}", "value": value, "unit": unit, "better": "lower"}

@@ -33,9 +33,27 @@ MODELS: Final = Workload(
     "ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"
 )
 CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
+POSTGRES: Final = Workload("PostgreSQL", "tasks of 64 bytes, 32 producers")
+# The labels of the figures that have no other system to compare with.
+FIVE_NODES: Final = "http, 35 connections, batches of 1, 5 nodes"
+OVER_HTTP: Final = {
+    "http, 33 connections, batches of 1, 3 nodes": "tasks of 64 bytes; three nodes over HTTP, 33 connections",
+    FIVE_NODES: "tasks of 64 bytes; five nodes over HTTP, 35 connections",
+}
 
 # For each heading in the manual, the compared systems and the workloads. Each measured pair becomes a table row.
 SECTIONS: Final = {
+    "RabbitMQ on three nodes": (
+        ("RabbitMQ",),
+        (
+            Workload("3 nodes, 8 workers that hold 1", "8 workers, prefetch 1"),
+            Workload("3 nodes, 64 workers that hold 1", "64 workers, prefetch 1"),
+            PREFETCH,
+            PICKUP,
+            Workload("3 nodes, pickup latency, another node", "pickup latency, worker on a follower", " ms"),
+        ),
+    ),
+    "Queues on PostgreSQL": (("PgQueuer", "Procrastinate"), (POSTGRES,)),
     "Job libraries on Redis": (
         ("Celery", "Dramatiq", "Taskiq"),
         (
@@ -66,16 +84,6 @@ SECTIONS: Final = {
             Workload("a fan-out of 1,000", "a fan-out to 1,000 children", " ms"),
         ),
     ),
-    "RabbitMQ on three nodes": (
-        ("RabbitMQ",),
-        (
-            Workload("3 nodes, 8 workers that hold 1", "8 workers, prefetch 1"),
-            Workload("3 nodes, 64 workers that hold 1", "64 workers, prefetch 1"),
-            PREFETCH,
-            PICKUP,
-            Workload("3 nodes, pickup latency, another node", "pickup latency, worker on a follower", " ms"),
-        ),
-    ),
     "Celery on raftq": (
         ("Redis",),
         (
@@ -87,6 +95,9 @@ SECTIONS: Final = {
     ),
 }  # fmt: skip
 README_ROWS: Final = (
+    ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes, insert to delete; three nodes, 8 workers, prefetch 32")),
+    ("RabbitMQ", PICKUP._replace(label="latency from insert to delivery; three nodes, one worker on the leader")),
+    ("PgQueuer", POSTGRES._replace(label="tasks on PostgreSQL; 32 producers; raftq has one node and a minimal client")),
     ("Celery", SLOTS._replace(
         label="jobs of 1 KB with kept results; `--concurrency 16`: raftq has threads, Celery processes"
     )),
@@ -95,8 +106,6 @@ README_ROWS: Final = (
     ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
     ("DBOS", WORKFLOWS._replace(label="workflows of ten empty steps; 50 at a time in one process")),
     ("Restate", MODELS._replace(label="the same workflows, passing a pydantic model of 10 KB")),
-    ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes; three nodes, 8 workers, prefetch 32")),
-    ("RabbitMQ", PICKUP._replace(label="latency from insert to delivery; three nodes, one worker on the leader")),
 )  # fmt: skip
 CHART_STYLE: Final = """\
 svg { --paper: #ffffff; --ink: #1f2328; --grid: #d8dee4; }
@@ -107,7 +116,7 @@ rect { fill: var(--paper); }
 .grid { stroke: var(--grid); }
 .parity { stroke: var(--ink); }
 .bar { stroke: #2f81f7; stroke-width: 12; }"""
-WIDTH, PLOT_LEFT, PLOT_RIGHT, LINE = 760, 370, 730, 22  # pixels
+WIDTH, PLOT_LEFT, PLOT_RIGHT, LINE = 760, 385, 730, 22  # pixels
 
 
 class Row(NamedTuple):
@@ -124,16 +133,14 @@ class Row(NamedTuple):
 
     def cells(self) -> list[str]:
         """Return the system, the workload, the system's figure, and raftq's figure with the ratio."""
-        theirs, ours = (
-            _rounded(value, 3) + self.workload.unit for value in (self.theirs, self.ours)
-        )
-        return [self.system, self.workload.label, theirs, f"{ours}, {_rounded(self.ratio(), 2)}×"]  # noqa: RUF001
+        theirs, ours = (_rounded(value) + self.workload.unit for value in (self.theirs, self.ours))
+        return [self.system, self.workload.label, theirs, f"{ours}, {_rounded(self.ratio())}×"]  # noqa: RUF001
 
 
-def _rounded(value: float, digits: int) -> str:
-    """Format a value with ``digits`` significant digits, without an exponent."""
-    value = float(f"{value:.{digits}g}")
-    return f"{value:,.{max(0, digits - 1 - math.floor(math.log10(value)))}f}"
+def _rounded(value: float) -> str:
+    """Format a value with two significant digits, without an exponent. More would be noise."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.{max(0, 1 - math.floor(math.log10(value)))}f}"
 
 
 def _row(medians: Mapping[str, float], system: str, workload: Workload) -> Row | None:
@@ -189,7 +196,7 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
         for row in rows:
             y += LINE
             label = row.workload.label.replace("`", "")
-            yield f'<text x="16" y="{y}">{row.system}</text><text x="116" y="{y}">{label}</text>'
+            yield f'<text x="16" y="{y}">{row.system}</text><text x="130" y="{y}">{label}</text>'
             yield f'<path class="bar" d="M{x(0)} {y - 4}H{x(math.log2(row.ratio()))}"/>'
     yield "</svg>\n"
 
@@ -206,9 +213,15 @@ def pages() -> dict[str, str]:
     manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
+    over_http = {key: [label, f"{_rounded(medians[key])}/s"] for key, label in OVER_HTTP.items()}
+    manual = _with_table(manual, "Three and five nodes over HTTP", list(over_http.values()))
     # Look up each pair separately, so that a missing figure raises an error instead of silently dropping its row.
     chosen = [row for pair in README_ROWS for row in _rows(medians, [pair])]
+    worst = min((row for rows in sections.values() for row in rows), key=Row.ratio)
+    label = f"raftq's worst result: {worst.workload.label}"
+    chosen.append(worst._replace(workload=worst.workload._replace(label=label)))
     brief = [row.cells()[:2] + row.cells()[3:] for row in chosen]
+    brief.insert(2, ["(none)", *over_http[FIVE_NODES]])  # after the rows for three nodes
     readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)
     chart = "\n".join(_chart(sections))
     return {"README.md": readme, "docs/benchmarks.md": manual, "docs/images/benchmarks.svg": chart}

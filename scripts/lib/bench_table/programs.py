@@ -85,6 +85,7 @@ PROGRAMS = (
         Listener.HTTP,
         nodes=3,
     ),
+    Program("five-http-32", "http_client.py", ("--connections", "35"), Listener.HTTP, nodes=5),
     Program("round-trips", "round_trips.py", is_long=True, is_portable=True),
     Program("three-failover", "failover.py"),
     Program("five-failover", "failover.py", ("--nodes", "5")),
@@ -126,7 +127,8 @@ PROGRAMS = (
     Program("history", "history.py", is_long=True),
     Program("job-logs", "job_logs.py", is_long=True, takes_scale=True),
     Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
-    Program("postgres", "postgres.py", is_long=True),
+    # As many cycles are in flight as the other queues have producers.
+    Program("postgres", "postgres.py", ("--in-flight", "32", "--runs", "3"), is_long=True),
     Program(
         "postgres-costs", "postgres_costs.py", is_long=True, takes_scale=True, is_portable=True
     ),
