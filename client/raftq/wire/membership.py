@@ -21,7 +21,7 @@ class Member(Reply):
 
     ``peer``, ``http`` and ``text`` are its addresses for other nodes, for HTTP and for the text protocol.
 
-    A ``lost`` node has not been heard from for five seconds.
+    A ``lost`` node has not been heard from for five seconds. ``is_voter`` is false for a learner, even a lost one.
 
     A node whose ``clock`` is ``off`` cannot be the leader; ``split`` means that no majority of the voters agrees on the
     time. ``clock_offset_ms`` is the offset from the median of the voters' clocks, or null if unknown.
@@ -56,6 +56,7 @@ class Member(Reply):
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
     outage: str = ""
+    is_voter: bool = True
 
 
 class ClusterReply(Reply):

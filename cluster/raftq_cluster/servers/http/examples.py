@@ -92,6 +92,7 @@ _CLUSTER: Final[Json] = {
             "is_full": False,
             "disk_stalled": False,
             "outage": "",
+            "is_voter": True,
             "verified": 41,
             "unreachable": [],
             "warnings": [],
