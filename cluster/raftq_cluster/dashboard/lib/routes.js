@@ -24,8 +24,9 @@ export function pageOf({ pathname }) {
 export const menuOf = (name) => PARENTS[name] ?? name
 
 const ofGroup = (group) => (group ? `&group=${encodeURIComponent(group)}` : '')
-export const queuePage = (name, state, group) =>
-  `queue.html?name=${encodeURIComponent(name)}${state ? `&state=${state}` : ''}${ofGroup(group)}`
+export const queuePage = (name, state, group, cursor) =>
+  `queue.html?name=${encodeURIComponent(name)}${state ? `&state=${state}` : ''}${ofGroup(group)}${
+    cursor ? `&cursor=${encodeURIComponent(cursor)}` : ''}`
 export const eventsPage = (queue) => `events.html?queue=${encodeURIComponent(queue)}`
 export const taskPage = (id) => `task.html?id=${encodeURIComponent(id)}`
 const filtered = (page) => (filters) => {

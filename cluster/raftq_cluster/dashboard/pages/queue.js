@@ -22,7 +22,9 @@ import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const ROWS = 50
+const MAX_SORTED = 10_000 // tasks that a node sorts in one step
 const GROUPS = 10
+const FIRST = '0' // the cursor of the first page
 const MAX_TEXT = 256 // characters that a node searches for
 
 const first = (text) => {
@@ -64,25 +66,31 @@ const STATES = {
 // These two tabs show where tasks are stored. A failed child of a workflow is kept, and not dead-lettered.
 const labelOf = (tab) => ({ failed: 'dead-lettered', ended: 'kept' }[tab] ?? tab)
 
-// The node searches, and a page can be empty without being the last one.
-async function matching(query) {
-  const found = []
-  for (let cursor = '0'; cursor && found.length < ROWS;) {
-    const page = await read('/v1/tasks', { ...query, ...SHORT_VALUES, limit: ROWS, cursor }, { isExact: true })
-    found.push(...page.tasks)
-    cursor = page.next
+// Tasks in the order of insertion. A response can be empty without being the last one. -> { list, next }
+async function pageAt(cursor, query) {
+  const list = []
+  let next = cursor
+  while (next && list.length < ROWS) {
+    const page = await read('/v1/tasks',
+      { ...query, ...SHORT_VALUES, limit: ROWS - list.length, cursor: next }, { isExact: true })
+    list.push(...page.tasks)
+    next = page.next
   }
-  return found
+  return { list, next }
 }
 
-// The first tasks, or the first that have the search text, as `raftq jobs --text` or `--err` would find it.
-async function listOf(of, query) {
-  if (!query && of.group) return (await matching(of)).slice(0, ROWS)
-  if (!query) return (await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: ROWS }, { isExact: true })).tasks
+// The first tasks that have the search text, as `raftq jobs --text` or `--err` would find it. -> { list }
+async function search(of, query) {
   const text = query.slice(0, MAX_TEXT)
-  const found = (await Promise.all([matching({ ...of, text }), matching({ ...of, err: text })])).flat()
-  return [...new Map(found.map((task) => [task.id, task])).values()].slice(0, ROWS)
+  const pages = await Promise.all([pageAt(FIRST, { ...of, text }), pageAt(FIRST, { ...of, err: text })])
+  const found = pages.flatMap(({ list }) => list)
+  return { list: [...new Map(found.map((task) => [task.id, task])).values()].slice(0, ROWS) }
 }
+
+// How many tasks are stored in the same queue as those of a tab.
+const storedWith = (tab, stats) => Object.keys(STATES)
+  .filter((each) => STATES[each].of(stats.name).queue === STATES[tab].of(stats.name).queue)
+  .reduce((sum, each) => sum + (stats[each] ?? 0), 0)
 
 // Why the queue's first task is waiting. Ready tasks are listed first.
 async function reasonIn(queue) {
@@ -163,6 +171,7 @@ const settingValue = (form, { name: key, kind }) => (PARSERS[kind] ?? String)(fo
 class Queue extends Page {
   query = ''
   name = baseQueue(this.params.get('name') ?? '')
+  cursor = this.params.get('cursor') || undefined
   failures = { queue: deadLetterQueue(this.name), origin: this.name }
 
   onSearch(_lowerCase, query) {
@@ -172,17 +181,32 @@ class Queue extends Page {
 
   urlOfGroup(group) { return queuePage(this.name, this.tab, group) }
 
+  // A page with a cursor makes the node sort the whole queue, at each refresh. So a long queue opens without one, and
+  // `next` then leads to the first page in the order of insertion. -> { list, next }
+  async loadTasks(stats) {
+    const { name, tab, group, cursor, query } = this
+    if (tab === 'suspended') {
+      const { workflows, next } = await listWorkflows({ workflow: name, state: tab, group, cursor }, ROWS)
+      return { list: workflows, next }
+    }
+    const of = { ...STATES[tab].of(name), group }
+    if (query) return search(of, query)
+    const hasPages = stats[tab] > ROWS
+    if (cursor || group || (hasPages && storedWith(tab, stats) <= MAX_SORTED)) return pageAt(cursor ?? FIRST, of)
+    const page = await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: ROWS }, { isExact: true })
+    return { list: page.tasks, next: hasPages && FIRST }
+  }
+
   async load() {
-    const { name, group } = this
+    const { name } = this
     const { stats, settings } = await queueOf(name)
+    const hasGrown = !this.isCached && stats.waiting > this.data?.stats.waiting
     const states = Object.keys(STATES)
     const named = states.find((each) => each === this.params.get('state'))
     this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
     const { tab, query } = this
-    const [list, series, durations, changes, reason, { groups }] = await Promise.all([
-      tab === 'suspended'
-        ? listWorkflows({ workflow: name, state: tab, group }, ROWS).then(({ workflows }) => workflows)
-        : listOf({ ...STATES[tab].of(name), group }, query),
+    const [{ list, next }, series, durations, changes, reason, { groups }] = await Promise.all([
+      this.loadTasks(stats),
       seriesOf(name),
       get('/v1/durations', { exact: name }),
       changesOf(name),
@@ -190,12 +214,13 @@ class Queue extends Page {
       read('/v1/groups', { queue: name, limit: GROUPS }),
     ])
     return {
-      stats, tab, query, list, reason, groups, settings, series, durations: durations.queues[0], change: changes.at(-1),
+      stats, hasGrown, tab, query, list, next, reason, groups, settings, series,
+      durations: durations.queues[0], change: changes.at(-1),
     }
   }
 
-  view({ stats, tab, query, list, reason, groups, settings, series, durations, change }) {
-    const { name, group } = this
+  view({ stats, hasGrown, tab, query, list, next, reason, groups, settings, series, durations, change }) {
+    const { name, group, cursor } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
     const hasGroups = group || groups.some((each) => each.name) || list.some((each) => each.group)
@@ -204,7 +229,7 @@ class Queue extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
         title: name,
-        message: summary(stats, series, reason),
+        message: summary(stats, series, reason, hasGrown),
         actions: [
           tab === 'failed' && stats.failed > 0 &&
             button('requeue', group ? 'Requeue group' : `Requeue ${exact(stats.failed)}`,
@@ -230,7 +255,8 @@ class Queue extends Page {
           <div>${(hasGroups || query || stats[tab] > ROWS)
             && groupFilter(group, tab !== 'suspended' && 'ID, key, value or error')}</div>
           ${list.length === 0
-            ? empty(`No ${labelOf(tab)} tasks${inGroup(group)}${query && ` match “${query}”`}`, 'Select another state.')
+            ? empty(`No ${cursor && !query ? 'more ' : ''}${labelOf(tab)} tasks${inGroup(group)}${
+              query && ` match “${query}”`}`, 'Select another state.')
             : html`
             ${tab === 'suspended'
               ? workflowTable(list)
@@ -240,10 +266,15 @@ class Queue extends Page {
             <p class="note foot">${group
               ? tasks(list.length) + inGroup(group)
               : `${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}`}${
-              (query || group) && list.length === ROWS && '; more may match'}.
+              query && list.length === ROWS && '; more may match'}.
               ${tab === 'failed' && html`<a href="${failedPage({ group })}">Group by error</a>`}
               ${stats.kind === 'workflow'
                 && html`<a href="${workflowsPage({ workflow: name, group })}">Search its workflows</a>`}</p>`}
+          <p class="actions foot">
+            ${cursor && html`<a class="button" href="${queuePage(name, tab, group)}">First page</a>`}
+            ${next && html`<a class="button" href="${queuePage(name, tab, group, next)}">${
+              next === FIRST ? 'All tasks, oldest first' : 'Next page'}</a>`}
+          </p>
         </section>
         <aside class="section" aria-label="Timings and settings">
           ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
@@ -362,7 +393,9 @@ class Queue extends Page {
   }
 }
 
-function summary(stats, series, reason) {
+// hasGrown: whether more tasks wait than at the previous refresh. The last minute's sums alone would also call a backlog
+// growing while workers drain a batch.
+function summary(stats, series, reason, hasGrown) {
   if (stats.paused) return html`${state('paused')} ${waiting(stats.waiting)} until the queue is resumed.`
   const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'
   if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
@@ -377,7 +410,7 @@ function summary(stats, series, reason) {
   const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent)
   const fail = failed > 0 && `, ${count(failed)} failed`
   const throughput = html`${count(done)} completed${fail} per minute.`
-  return added > 1.1 * (done + failed)
+  return hasGrown && added > 1.1 * (done + failed)
     ? html`Backlog is growing: <b>${count(added)} inserted, ${throughput}</b> ${waits}`
     : html`${done + failed > 0 && throughput} ${waits}`
 }
