@@ -16,19 +16,21 @@ from raftq import Insert
 from raftq.wire import export_file
 from raftq.wire.worker_names import place_of
 
-PAGES: dict[str, str | re.Pattern[str]] = {
-    "": re.compile("needs? attention"),  # after some seconds, /shop/mail also falls behind
-    "queues.html": "queues",
-    "queue.html?name=/shop/mail": "/shop/mail",
-    "workflows.html": "No workflows in progress",
-    "failed.html": "Failed tasks",
-    "history.html": "Job history",
-    "schedules.html": "Schedules",
-    "schedule.html?queue=/shop/report": "report",
-    "workers.html": "1 worker, 1 task running",
-    "cluster.html": "Standalone node",
-    "events.html?queue=/shop/mail": "Live events",
-    "token.html": "ada has full access",
+# The title of each page, and a part of its summary.
+PAGES: dict[str, tuple[str, str | re.Pattern[str]]] = {
+    # After some seconds, /shop/mail also falls behind.
+    "": ("Overview", re.compile("needs? attention")),
+    "queues.html": ("Queues", "queues."),
+    "queue.html?name=/shop/mail": ("/shop/mail", "The oldest task has waited"),
+    "workflows.html": ("Workflows", "No workflows in progress."),
+    "failed.html": ("Failed tasks", "1 task dead-lettered"),
+    "history.html": ("Job history", "Jobs that have ended"),
+    "schedules.html": ("Schedules", "1 schedule"),
+    "schedule.html?queue=/shop/report": ("report", "Next run"),
+    "workers.html": ("Workers", "1 worker, 1 task running."),
+    "cluster.html": ("Cluster", "Standalone node."),
+    "events.html?queue=/shop/mail": ("Events", re.compile("Newest first|No events yet")),
+    "token.html": ("Access", "ada has full access."),
 }
 
 
@@ -39,7 +41,9 @@ def test_page_opens_with_summary_and_without_errors(
     shop: Shop, path: str, scheme: Literal["light", "dark"]
 ) -> None:
     page = shop.open(path, scheme=scheme)
-    expect(page.locator("h1")).to_contain_text(PAGES[path])
+    title, summary = PAGES[path]
+    expect(page.locator("h1")).to_have_text(title)
+    expect(page.locator(".summary")).to_contain_text(summary)
     assert Axe().run(page).response["violations"] == []
     page.context.close()
     assert shop.errors == []
@@ -397,7 +401,7 @@ def test_dashboard_disables_buttons_for_read_only_token(shop: Shop) -> None:
 
 def test_token_page_shows_permissions(shop: Shop) -> None:
     page = shop.open("token.html", token="reader")
-    expect(page.locator("h1")).to_have_text("reader has read-only access")
+    expect(page.locator(".summary")).to_contain_text("reader has read-only access.")
     expect(page.get_by_role("row", name="View tasks, errors and events read all")).to_be_visible()
     for row in ("cancel jobs and workflows change none", "Send signals to workflows signal none"):
         expect(page.get_by_role("row", name=row)).to_be_visible()

@@ -2,17 +2,87 @@
 
 import os
 import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
-from playwright.sync_api import expect
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Locator, Page, expect
 from tests.support.apps.web_shop import Shop
 from tests.support.backlog import SlowLink
+from tests.support.postgres.server import fresh_flags, shared_server
 from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.node import NodeProcess
 
 from free_ports import free_ports
 from raftq import Client
 
 WAIT_MS = 120_000  # an election on a loaded machine
+
+
+def figure(within: Page | Locator, name: str) -> Locator:
+    """Return the value of the first figure with this label."""
+    return within.locator(f"dt:text-is('{name}') + dd").first
+
+
+@pytest.fixture
+def postgres_flags() -> Iterator[tuple[str, ...]]:
+    # `fresh_flags` runs an event loop, and Playwright already has one in this thread.
+    with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        yield pool.submit(stack.enter_context, fresh_flags(shared_server())).result()
+
+
+def test_cluster_page_shows_leader_tolerance_and_lag(tmp_path: Path, shop: Shop) -> None:
+    with ClusterProcess(tmp_path, 3) as cluster, shop.browser.new_page() as page:
+        leader, follower = cluster.leader(), cluster.follower()
+        page.goto(f"{cluster[leader].http_url}/ui/cluster.html")
+        expect(figure(page, "Leader")).to_have_text(leader)
+        expect(figure(page, "Term")).to_have_text(str(cluster.status(leader)["term"]))
+        expect(figure(page, "May still fail")).to_have_text("1 node")
+        expect(page.locator(".nodes .leader h3")).to_have_text(leader)
+        cluster.kill(follower)
+        with Client(cluster.text_url(leader)) as client:
+            client.put("/shop/mail", 1)
+        node = page.get_by_role("listitem", name=follower)
+        expect(node).to_contain_text("unreachable")
+        expect(figure(node, "Log index")).to_have_text(re.compile(r"^\d+$"))
+        expect(figure(node, "Lag")).to_have_text(re.compile(r"^[1-9]\d*$"))
+        expect(figure(page, "May still fail")).to_have_text("0 nodes")
+        assert Axe().run(page).response["violations"] == []
+
+
+def test_cluster_page_does_not_count_lost_learner_of_shard(shop: Shop) -> None:
+    page = shop.open("cluster.html")
+    cluster = page.evaluate("import('/ui/lib/api.js').then(({ get }) => get('/v1/cluster'))")
+    (leader,) = cluster["members"]
+    cluster["members"] += [
+        {**leader, "id": "n2", "role": "follower"},
+        {**leader, "id": "n3", "role": "follower"},
+        {**leader, "id": "n4", "role": "lost", "is_voter": False},
+    ]
+    page.route("**/v1/cluster", lambda route: route.fulfill(json={**cluster, "shard": "mail"}))
+    nodes = page.get_by_role("region", name="Nodes of shard mail")
+    expect(nodes.get_by_role("listitem", name="n4")).to_contain_text("learner")
+    expect(figure(page, "May still fail")).to_have_text("1 node")
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_cluster_page_has_no_leader_or_term_on_postgres(
+    tmp_path: Path, shop: Shop, postgres_flags: tuple[str, ...]
+) -> None:
+    with (
+        NodeProcess(tmp_path / "a", *postgres_flags, "--node-id", "a") as node,
+        NodeProcess(tmp_path / "b", *postgres_flags, "--node-id", "b"),
+        shop.browser.new_page() as page,
+    ):
+        page.goto(f"{node.http_url}/ui/cluster.html")
+        expect(page.locator(".nodes h3")).to_have_text(["a", "b"])
+        expect(figure(page, "Database")).to_have_text("connected")
+        expect(figure(page, "May still fail")).to_have_text("1 node")
+        expect(page.locator("main")).not_to_contain_text(re.compile("[Ll]eader|Term|Lag"))
 
 
 def test_open_dashboard_survives_leader_loss(tmp_path: Path, shop: Shop) -> None:
@@ -82,8 +152,8 @@ def test_overview_leads_to_a_follower_that_is_far_behind(tmp_path: Path, shop: S
         worst = page.locator(".problems li").first
         expect(worst).to_contain_text("n3 cannot serve: this node has not caught", timeout=WAIT_MS)
         worst.get_by_role("link", name="View nodes").click()
-        row = page.get_by_role("row").filter(has_text="n3")
-        expect(row).to_contain_text(re.compile(r"\d entries behind"), timeout=WAIT_MS)
-        expect(page.locator("h1")).to_have_text("2 of 3 nodes healthy")
+        node = page.get_by_role("listitem", name="n3")
+        expect(node).to_contain_text(re.compile(r"cannot serve.*Lag\s*[1-9]", re.DOTALL))
+        expect(page.locator(".summary")).to_contain_text("2 of 3 nodes healthy.")
         link.bytes_per_s = 1e9
-        expect(page.locator("h1")).to_have_text("All 3 nodes healthy", timeout=WAIT_MS)
+        expect(page.locator(".summary")).to_contain_text("All 3 nodes healthy.", timeout=WAIT_MS)

@@ -110,7 +110,7 @@ def test_dashboard_polls_without_shared_worker_and_reports_lost_node(
         context.add_init_script("delete globalThis.SharedWorker")
         page = context.new_page()
         page.goto(f"{node.http_url}/ui/queues.html")
-        expect(page.locator("h1")).to_have_text("0 queues", timeout=WAIT_MS)
+        expect(page.locator(".summary")).to_contain_text("0 queues.", timeout=WAIT_MS)
         client.put("/shop/mail", 1)
         expect(page.locator("main")).to_contain_text("/shop/mail", timeout=WAIT_MS)
         node.kill()

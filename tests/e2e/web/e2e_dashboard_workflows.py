@@ -82,7 +82,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     address = page.locator("table.workflows td a").get_attribute("href")
     page.get_by_role("button", name="Send approved").click()
     dialog.get_by_role("button", name="Send signal").click()
-    expect(page.locator("h1")).to_have_text("No workflows found")
+    expect(page.locator(".summary")).to_contain_text("No workflows found.")
 
     page.goto(f"{shop.node.http_url}/ui/{address}")
     expect(summary).to_contain_text("finished")

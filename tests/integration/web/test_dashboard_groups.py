@@ -48,9 +48,9 @@ def test_group_filter_restricts_lists_and_actions_to_one_tenant(shop: Shop) -> N
     page.get_by_role("button", name="Resume group").click()
     expect(page.get_by_label("Groups")).not_to_contain_text("paused")
     page.goto(f"{base}workflows.html?workflow=/sync&group=shop-4")
-    expect(page.locator("h1")).to_have_text("1 workflow found")
+    expect(page.locator(".summary")).to_contain_text("1 workflow found.")
     page.goto(f"{base}history.html?path=/sync&group=shop-4&state=failed")
-    expect(page.locator("h1")).to_have_text("2 jobs found")
+    expect(page.locator(".summary")).to_contain_text("2 jobs found.")
     page.context.close()
     for group in ("shop-4", "shop-42"):
         client.delete_tasks(path="/sync", group=group, force=True)

@@ -29,11 +29,11 @@ def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
     assert Axe().run(page).response["violations"] == []
     page.get_by_label("Text in arguments").fill("ada@")
     page.keyboard.press("Enter")
-    expect(page.locator("h1")).to_have_text("1 job found")
+    expect(page.locator(".summary")).to_contain_text("1 job found.")
     page.get_by_role("button", name="Last 3d").click()
     expect(page.get_by_role("button", pressed=True)).to_have_text("Last 3d")
     expect(page.get_by_label("Since")).not_to_have_value("")
-    expect(page.locator("h1")).to_have_text("1 job found")
+    expect(page.locator(".summary")).to_contain_text("1 job found.")
     page.locator(".records .row-link").click()
     expect(page.locator(".details")).to_contain_text("Queue time")
     expect(page.locator(".attempts tbody tr")).to_contain_text([f"KeyError: {HOSTILE}", "finished"])

@@ -123,7 +123,7 @@ def test_workflows_page_filters_runs_and_palette_finds_key(shop: Shop) -> None:
     page.keyboard.press("Enter")
     expect(page.locator(".workflows .id")).to_have_text(["memo-2"])
     page.get_by_label("State").select_option("finished")
-    expect(page.locator("h1")).to_have_text("No workflows found")
+    expect(page.locator(".summary")).to_contain_text("No workflows found.")
     page.get_by_role("banner").get_by_role("button", name="Search").click()
     page.get_by_role("dialog").get_by_role("combobox").fill("memo-1")
     page.get_by_role("option", name="waiting for signal approval").click()

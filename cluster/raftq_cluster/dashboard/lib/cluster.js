@@ -113,12 +113,13 @@ export function missing(requires) {
   return requires.split(' ').filter((required) => required && lacks(required)).join(' and ')
 }
 
-// How many more voters can fail without losing quorum; negative if it is already lost.
-function tolerableFailures({ members: all, leader }) {
-  const voters = all.filter(({ role }) => role !== 'learner')
+// How many more nodes can fail before work stops; negative if it has stopped. Raft needs a majority of its voters.
+export function tolerableFailures({ backend, members: all, leader }) {
+  const voters = all.filter(({ is_voter: isVoter }) => isVoter)
   const healthy = voters.filter(({ role, outage, disk_stalled: isStalled }) =>
     role !== 'lost' && !outage && !isStalled).length
-  return leader ? Math.min(healthy, voters.length) - (Math.floor(voters.length / 2) + 1) : -1
+  const needed = backend === 'postgres' ? 1 : Math.floor(voters.length / 2) + 1
+  return leader ? healthy - needed : -1
 }
 
 // Describes the cluster's fault tolerance. Empty if a node has a problem, which the problem list reports.

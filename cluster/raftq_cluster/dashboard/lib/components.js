@@ -37,6 +37,9 @@ export const section = (title, aside, content) => html`
     ${content}
   </section>`
 
+// A labelled figure in a <dl>.
+export const stat = (name, value) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`
+
 // A list of facts by their titles. Those without a value are left out.
 export const details = (facts) =>
   html`<dl class="details">${Object.entries(facts).map(([title, value]) => !!value && html`

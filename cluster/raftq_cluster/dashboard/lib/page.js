@@ -10,11 +10,14 @@ import './command.js'
 
 const NOT_FOUND = ['task_not_found', 'schedule_not_found', 'not_found']
 
-const noLeader = ({ members: all }) => notice(
-  'failed', `${node.id} has no leader: claims and writes are unavailable`,
-  `No tasks are lost. Start ${all.filter(({ role }) => role === 'lost').map(({ id }) => id).join(' or ')
-    || 'the other nodes'}. The data shown is from ${node.id} and may be stale.`,
-)
+function outageNotice({ backend, members: all }) {
+  const lost = all.filter(({ role }) => role === 'lost').map(({ id }) => id)
+  const [cause, advice] = backend === 'postgres'
+    ? ['cannot use its database', 'Check PostgreSQL.']
+    : ['has no leader', `No tasks are lost. Start ${lost.join(' or ') || 'the other nodes'}.`]
+  return notice('failed', `${node.id} ${cause}: claims and writes are unavailable`,
+    `${advice} The data shown is from ${node.id} and may be stale.`)
+}
 
 const truncationNote = () => html`
   <p class="note">There are ${exact(queueList.total.queues)} queues, including dead-letter queues. This page covers
@@ -100,7 +103,7 @@ export class Page extends HTMLElement {
   // Renders the current data without fetching.
   rerender() {
     const notices = [
-      !node.hasLeader && !this.reportsLeader && noLeader(this.cluster),
+      !node.hasLeader && !this.reportsLeader && outageNotice(this.cluster),
       this.needsQueues && queueList.isTruncated && truncationNote(),
     ]
     this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}`)

@@ -10,10 +10,11 @@ import { openPalette } from './palette.js'
 import { menuOf, pageOf, PAGES } from './routes.js'
 
 // The badge of each page.
-function badgesOf({ leader, members: nodes }, list) {
+function badgesOf({ backend, leader, members: nodes }, list) {
   const { isTruncated, total: { failed } } = queueList
   const lost = nodes.filter(({ role }) => role === 'lost')
-  const warning = !leader ? 'no leader' : lost.length > 0 && `${lost.length} down`
+  const outage = backend === 'postgres' ? 'no database' : 'no leader'
+  const warning = !leader ? outage : lost.length > 0 && `${lost.length} down`
   return {
     queues: list.length > 0 && { count: count(list.length) + (isTruncated ? '+' : '') },
     failed: failed > 0 && { count: count(failed), tone: 'failed' },

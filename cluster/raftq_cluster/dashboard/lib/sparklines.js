@@ -27,14 +27,3 @@ export function runs(records) {
     <svg class="runs" width="96" height="14" aria-hidden="true">${ends.map((outcome, n) => html`
       <path class="${outcome}" d="M${n * 7 + 2} 14V${outcome === 'bad' ? 0 : 7}"/>`)}</svg>`
 }
-
-const LAG_SHOWN = 10_000
-
-// A node's replication lag.
-export function lagBar(lag) {
-  const end = `${98 * (1 - Math.min(lag, LAG_SHOWN) / LAG_SHOWN)}%`
-  return html`
-    <svg class="lag ${lag > 1000 && 'late'}" width="100%" height="12" aria-hidden="true">
-      <line class="base" x2="98%" y1="6" y2="6"/><line x2="${end}" y1="6" y2="6"/><circle cx="${end}" cy="6" r="4"/>
-    </svg>`
-}

@@ -1,65 +1,101 @@
-// Cluster: node health, replication lag, fault tolerance, and operator actions.
+// Cluster: the leader, fault tolerance, each node's health and place in the log, and operator actions.
 import { html } from '../lib/html.js'
 import { exact, formatDuration, shellQuote, size } from '../lib/format.js'
 import { icon } from '../lib/icons.js'
-import { button, notice, pageHeader, section, table } from '../lib/components.js'
+import { button, notice, pageHeader, section, stat, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
 import { progress, runAction } from '../lib/progress.js'
-import { lagBar } from '../lib/sparklines.js'
 import { ApiError, change, download, get } from '../lib/api.js'
-import { faultTolerance, members } from '../lib/cluster.js'
+import { faultTolerance, members, tolerableFailures } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
 import { Page } from '../lib/page.js'
 
 const COLUMNS = [
-  ['Node'], ['Replication'], ['Task memory', 'n wide'], ['Values on disk', 'n wide'],
-  ['Last contact', 'n wide'], ['Clock skew', 'n wide'], ['Version', 'n wide'], ['HTTP', 'wide'],
+  ['Node'], ['Last contact', 'n'], ['Task memory', 'n'], ['Values on disk', 'n wide'], ['Clock skew', 'n wide'],
+  ['Version', 'n wide'], ['HTTP', 'n wide'],
 ]
 const ALL = 'admin:*'
 const REVOKE_MS = 60_000 // time for the browser to save the file
 const STORAGE = { raft: 'Raft log', postgres: 'PostgreSQL', memory: 'memory' }
 
-const statusOf = (member) => {
+// Why a node is not healthy, or ''.
+function faultOf(member) {
   if (member.role === 'lost') return 'unreachable'
   if (member.disk_stalled) return 'disk stalled'
   if (member.is_full) return 'disk nearly full'
-  return member.outage ? `cannot serve${member.lag ? `, ${exact(member.lag)} entries behind` : ''}` : 'in sync'
+  if (member.outage) return 'cannot serve'
+  return { off: 'clock is off', split: 'clocks disagree' }[member.clock] ?? ''
 }
+
+// The nodes on PostgreSQL are equals. They elect no leader, and do not report their lag.
+const isOnPostgres = ({ backend }) => backend === 'postgres'
 
 const lastContact = ({ last_contact_ms: ms }) => (ms < 0 ? 'never' : `${formatDuration(ms)} ago`)
 
 const sizeOrDash = (bytes) => (typeof bytes === 'number' ? size(bytes) : '–')
 
-const iconOf = ({ role, outage, clock, is_full: isFull, disk_stalled: isStalled }) => {
-  if (role === 'lost') return 'gone'
-  return outage || isFull || isStalled || clock === 'off' || clock === 'split' ? 'warning' : 'healthy'
+function roleOf({ role, is_voter: isVoter }) {
+  if (role !== 'lost') return role
+  return isVoter ? '' : 'learner'
+}
+
+const card = (cluster) => (member) => {
+  const fault = faultOf(member)
+  const mark = member.role === 'lost' ? 'gone' : fault ? 'warning' : 'healthy'
+  const role = isOnPostgres(cluster) ? '' : roleOf(member)
+  const hasReported = member.last_contact_ms >= 0 || member.applied > 0
+  return html`
+    <li class="${mark} ${role}" aria-label="${member.id}">
+      <header><h3>${member.id}</h3>${role && html`<span class="role">${role}</span>`}</header>
+      <p class="state ${mark}">${icon(mark)}${fault || 'healthy'}</p>
+      <dl>
+        ${stat('Log index', hasReported ? exact(member.applied) : '–')}
+        ${!isOnPostgres(cluster) && stat('Lag', hasReported ? exact(member.lag) : '–')}
+      </dl>
+    </li>`
 }
 
 const row = (cluster) => (member) => {
-  const mark = iconOf(member)
   const offset = member.clock_offset_ms
   return html`
     <tr>
-      <td>
-        <span class="state ${mark}">${icon(mark)}<b>${member.id}</b></span>
-        <p class="note">${member.role}</p>
-      </td>
-      <td class="fill log">
-        ${lagBar(member.role === 'lost' ? Infinity : member.lag)}<p class="note">${statusOf(member)}</p>
-      </td>
-      <td class="n wide">${sizeOrDash(member.memory_bytes)}</td>
+      <td class="name"><b>${member.id}</b></td>
+      <td class="n">${member.id === cluster.node ? '–' : lastContact(member)}</td>
+      <td class="n">${sizeOrDash(member.memory_bytes)}</td>
       <td class="n wide">${sizeOrDash(member.value_file_bytes)}</td>
-      <td class="n wide">${member.id === cluster.node ? '–' : lastContact(member)}</td>
       <td class="n wide">${offset === null || offset === undefined ? '–' : formatDuration(Math.abs(offset))}</td>
       <td class="n wide">${member.version}</td>
-      <td class="wide"><a class="id" href="${location.protocol}//${member.http}/ui/cluster.html">${member.http}</a></td>
+      <td class="n wide">${member.http
+        && html`<a class="id" href="${location.protocol}//${member.http}/ui/cluster.html">${member.http}</a>`}</td>
     </tr>`
 }
 
-function headline({ members: all }) {
-  const healthy = all.filter((member) => iconOf(member) === 'healthy')
-  if (healthy.length < all.length) return `${healthy.length} of ${all.length} nodes healthy`
-  return all.length === 1 ? 'Standalone node' : `All ${all.length} nodes healthy`
+function health({ members: all }) {
+  const healthy = all.filter((member) => !faultOf(member))
+  if (healthy.length < all.length) return `${healthy.length} of ${all.length} nodes healthy.`
+  return all.length === 1 ? 'Standalone node.' : `All ${all.length} nodes healthy.`
+}
+
+function consequence(cluster) {
+  const { leader, node, problems } = cluster
+  if (isOnPostgres(cluster)) {
+    return leader ? 'Each node serves on its own while it reaches PostgreSQL.' : `${node} cannot use its database.`
+  }
+  if (!leader) return `${node} knows no leader, so it cannot serve claims and writes.`
+  return faultTolerance(cluster, problems)
+}
+
+function figures(cluster) {
+  const { leader, term, index } = cluster
+  const left = tolerableFailures(cluster)
+  return html`
+    <dl class="stats">
+      ${isOnPostgres(cluster)
+        ? stat('Database', leader ? 'connected' : 'unavailable')
+        : [stat('Leader', leader || 'none'), stat('Term', exact(term))]}
+      ${stat('May still fail', left < 0 ? '–' : html`${left}<small> ${left === 1 ? 'node' : 'nodes'}</small>`)}
+      ${stat('Log index', exact(index))}
+    </dl>`
 }
 
 class Cluster extends Page {
@@ -76,8 +112,8 @@ class Cluster extends Page {
     const isOne = cluster.members.length === 1
     return html`
       ${pageHeader({
-        title: headline(cluster),
-        message: `${cluster.leader && `${cluster.leader} is the leader. `}${faultTolerance(cluster, cluster.problems)}`,
+        title: 'Cluster',
+        message: html`<b>${health(cluster)}</b> ${consequence(cluster)}`,
         actions: [
           button('backUp', 'Back up', { requires: ALL }),
           cluster.backend === 'raft' && [
@@ -87,14 +123,19 @@ class Cluster extends Page {
           ],
         ],
       })}
-      ${problemList(cluster.problems)}
-      <div class="notices">${cluster.notes.map((note) => notice('warning', 'Upgrade pending', note))}</div>
-      ${section('Nodes', `as seen by ${cluster.node}`, table('nodes', COLUMNS, cluster.members.map(row(cluster))))}
+      ${figures(cluster)}
+      ${section(cluster.shard ? `Nodes of shard ${cluster.shard}` : 'Nodes',
+        `as seen by ${cluster.node}${isOnPostgres(cluster) ? '' : '; lag is in log entries'}`,
+        html`<ul class="nodes">${cluster.members.map(card(cluster))}</ul>`)}
+      <div>
+        ${problemList(cluster.problems)}
+        <div class="notices">${cluster.notes.map((note) => notice('warning', 'Upgrade pending', note))}</div>
+      </div>
+      ${section('Details', '', table('node-details', COLUMNS, cluster.members.map(row(cluster))))}
       <dl class="details section">
         <dt>Cluster ID</dt><dd class="id">${cluster.cluster_id}</dd>
         ${Object.entries(cluster.shards ?? {}).map(([name, queues]) => html`
           <dt>${name === cluster.shard ? 'This shard' : 'Shard'}</dt><dd>${name}: ${queues}</dd>`)}
-        <dt>Term</dt><dd>${exact(cluster.term)}</dd>
         <dt>Storage</dt><dd>${STORAGE[cluster.backend]}</dd>
         <dt>Durability</dt><dd>${cluster.durability}</dd>
       </dl>`

@@ -70,8 +70,8 @@ class Events extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>${queue
           && html`<span>/</span><a href="${queuePage(queue)}">${queue}</a>`}`,
-        title: this.isPaused ? 'Events (paused)' : 'Live events',
-        message: !newest ? 'No events yet.'
+        title: 'Events',
+        message: this.isPaused ? 'Paused.' : !newest ? 'No events yet.'
           : this.isTruncated ? 'The event rate is too high to show every event.' : 'Newest first.',
         actions: button('togglePause', this.isPaused ? 'Resume' : 'Pause', { key: '.' }),
       })}

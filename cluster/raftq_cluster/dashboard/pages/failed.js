@@ -1,6 +1,6 @@
 // Dead-lettered and retrying tasks, grouped by error. An action applies to all tasks with the selected errors.
 import { html } from '../lib/html.js'
-import { ago, clock, dayOf, exact, tasks } from '../lib/format.js'
+import { ago, clock, exact, tasks } from '../lib/format.js'
 import { button, groupFilter, inGroup, pageHeader, section, table } from '../lib/components.js'
 import { move, remove, requeueRetrying, requeueTasks } from '../lib/bulk.js'
 import { now } from '../lib/cluster.js'
@@ -11,7 +11,6 @@ import { Page } from '../lib/page.js'
 const NEW_MS = 3_600_000
 const MAX_ROWS = 50
 
-const since = (at) => (dayOf(at, now()) === 'today' ? clock(at, false) : dayOf(at, now()))
 const pageOf = ({ queue, origin, error, group }) =>
   (queue ? errorPage(queue, error, group) : queuePage(origin, 'failed', group))
 const idOf = ({ queue, error }) => `${queue} ${error}`
@@ -33,7 +32,7 @@ const row = (group) => {
         ${group.origin ? html`<a class="row-link" href="${pageOf(group)}">${title}</a>` : title}
         ${where(group)}
       </td>
-      <td class="n wide">${group.first ? since(group.first) : '–'}</td>
+      <td class="n wide">${group.first ? ago(group.first, now()) : '–'}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
     </tr>`

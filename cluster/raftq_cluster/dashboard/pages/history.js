@@ -114,10 +114,10 @@ class History extends Page {
     const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
     return html`
       ${pageHeader({
-        title: isFiltered
-          ? `${found} found${live.length ? `, and ${exact(live.length)} in progress` : ''}`
-          : 'Job history',
-        message: html`Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
+        title: 'Job history',
+        message: html`${isFiltered
+          && html`<b>${found} found${live.length > 0 && `, and ${exact(live.length)} in progress`}.</b>`}
+          Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
           <a href="workflows.html">Workflows</a>.`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
       })}

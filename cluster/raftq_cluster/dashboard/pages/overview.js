@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { count, formatDuration, rate, tasks, waiting } from '../lib/format.js'
 import { queue, state } from '../lib/icons.js'
-import { button, empty, pageHeader, section, table } from '../lib/components.js'
+import { button, empty, pageHeader, section, stat, table } from '../lib/components.js'
 import { sparkline } from '../lib/sparklines.js'
 import '../lib/chart.js'
 import { get, node } from '../lib/api.js'
@@ -21,8 +21,6 @@ const MANY = 20 // the node's limit per kind of problem
 const BUSIEST = 7
 const SOONEST = 5
 const TRENDS_MS = 15_000 // a step of the series
-
-const stat = (name, value) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`
 
 const queueRow = (trends) => (each, n) => html`
   <tr>
@@ -49,6 +47,14 @@ function headline(problems, failed, isCritical) {
   return problems === 1 ? '1 problem needs attention' : `${problems < MANY ? problems : 'Many'} problems need attention`
 }
 
+// Names the queue of the oldest task, because the tasks of the other queues may be much younger.
+function backlog({ claimable, claimable_since: since }, list) {
+  const oldest = list.find((each) => each.claimable && each.since === since)
+  return html`${waiting(claimable)}. The oldest${
+    oldest && html`, in <a href="${queuePage(oldest.name)}">${oldest.name}</a>,`} has waited <b>${
+    formatDuration(now() - since)}</b>.`
+}
+
 // The node does not list schedules by time, so the next runs are known only if all fit on one page.
 async function nextRuns() {
   const { schedules, next } = await get('/v1/schedules').catch(() => ({ schedules: [] }))
@@ -73,17 +79,18 @@ class Overview extends Page {
     const trends = await this.trends()
     const rows = await completeRows(this.busiest.map((each) => list.find(({ name }) => name === each.name) ?? each))
     const next = node.hasLeader && list.some(({ name }) => isSchedules(name)) ? await nextRuns() : []
-    return { cluster, total: queueList.total, problems, series, rows, trends, next }
+    return { cluster, list, total: queueList.total, problems, series, rows, trends, next }
   }
 
-  view({ cluster, total, problems, series, rows, trends, next }) {
+  view({ cluster, list, total, problems, series, rows, trends, next }) {
     const { ready, failed, claimable, claimable_since: since } = total
+    const urgent = problems.filter(({ severity }) => severity !== 'note')
     const isCritical = problems.some(({ severity }) => severity === 'critical')
     return html`
       ${pageHeader({
-        title: headline(problems.filter(({ severity }) => severity !== 'note').length, failed, isCritical),
-        message: html`${claimable
-          ? html`${waiting(claimable)}, latency <b>${formatDuration(now() - since)}</b>.`
+        title: 'Overview',
+        message: html`<b>${headline(urgent.length, failed, isCritical)}.</b> ${claimable
+          ? backlog(total, list)
           : !isCritical && (ready ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.')} ${
             faultTolerance(cluster, problems)}
           ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,

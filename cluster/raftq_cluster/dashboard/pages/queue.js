@@ -393,8 +393,8 @@ class Queue extends Page {
   }
 }
 
-// hasGrown: whether more tasks wait than at the previous refresh. The last minute's sums alone would also call a backlog
-// growing while workers drain a batch.
+// hasGrown: whether more tasks wait than at the previous refresh. The last minute's sums alone would also call a
+// backlog growing while workers drain a batch.
 function summary(stats, series, reason, hasGrown) {
   if (stats.paused) return html`${state('paused')} ${waiting(stats.waiting)} until the queue is resumed.`
   const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'

@@ -129,10 +129,12 @@ class Queues extends Page {
           ${formatDuration(now() - busiest.since)}.`
       : list.some((each) => each.waiting) ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.'
     return html`
-      ${pageHeader({ title: list.length === 1
-        ? '1 queue'
-        : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`,
-        message, actions: html`<a class="button" href="events.html">Events</a>` })}
+      ${pageHeader({
+        title: 'Queues',
+        message: html`<b>${queueList.isTruncated && 'At least '}${exact(list.length)} ${
+          list.length === 1 ? 'queue' : 'queues'}.</b> ${message}`,
+        actions: html`<a class="button" href="events.html">Events</a>`,
+      })}
       ${list.length === 0 ? gettingStarted : html`
         ${filter('Filter queues', 'Filter by name')}
         ${table('queues', this.columns, found.slice(0, this.rows).map(row(ran)))}

@@ -41,10 +41,10 @@ class Token extends Page {
     const has = PERMISSIONS.map(([permission]) => permission).filter((permission) => allowed(permission).length)
     return html`
       ${pageHeader({
-        title: `${name || 'Everyone'} ${accessLevel(has)}`,
-        message: name
+        title: 'Access',
+        message: html`<b>${name || 'Everyone'} ${accessLevel(has)}.</b> ${name
           ? 'Permissions are defined in the nodes’ tokens file and checked on every request.'
-          : 'This node has no tokens file, so any client that can reach it has all permissions.',
+          : 'This node has no tokens file, so any client that can reach it has all permissions.'}`,
       })}
       ${section('Permissions', '',
         table('permissions', [['Action'], ['Permission'], ['Queues']], PERMISSIONS.map(row)))}

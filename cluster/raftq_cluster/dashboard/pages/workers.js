@@ -131,20 +131,19 @@ class Workers extends Page {
     const running = all.reduce((sum, { claimed }) => sum + claimed.length, 0)
     const withExpired = all.filter(({ lost }) => lost.length).map(({ name }) => name)
     const idle = all.filter(({ claimed, lost }) => !claimed.length && !lost.length).length
-    const has = `${tasks(running)} running`
-    const title = withExpired.length
-      ? `Leases expired on ${withExpired.length === 1 ? placeOf(withExpired[0]) : `${withExpired.length} workers`}`
-      : unserved.length
-        ? `No worker is polling ${unserved.length === 1 ? unserved[0].name : `${exact(unserved.length)} queues`}`
-        : !all.length ? 'No workers' : `${exact(all.length)} ${all.length === 1 ? 'worker' : 'workers'}, ${has}`
     const message = [
-      withExpired.length > 0 && 'The tasks were returned to their queues.',
+      html`<b>${all.length
+        ? `${exact(all.length)} ${all.length === 1 ? 'worker' : 'workers'}, ${tasks(running)} running`
+        : 'No workers'}.</b>`,
+      withExpired.length > 0 && `Leases expired on ${
+        withExpired.length === 1 ? placeOf(withExpired[0]) : `${withExpired.length} workers`
+      }, and the tasks were returned to their queues.`,
       unserved.length > 0 && html`<b>${tasks(unserved.reduce((sum, each) => sum + each.waiting, 0))}</b> in
         ${unserved.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')} ${more(unserved)} waiting for a worker.`,
       all.length > 0 && idleness(idle, all.length),
     ].filter(Boolean)
     return html`
-      ${pageHeader({ title, message: message.map((each) => html`${each} `) })}
+      ${pageHeader({ title: 'Workers', message: message.map((each) => html`${each} `) })}
       ${all.length > 0 ? table('workers', COLUMNS, all.slice(0, MAX_ROWS).map(row)) : gettingStarted}
       ${all.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(all.length)}</p>`}
       ${ended.length > 0 && section('Stopped in the last 24 hours', '', html`

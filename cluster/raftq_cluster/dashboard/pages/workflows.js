@@ -75,10 +75,11 @@ class Workflows extends Page {
       exact(total(state))}</b> ${state}</a>`)
     return html`
       ${pageHeader({
-        title: isFiltered
+        title: 'Workflows',
+        message: html`<b>${isFiltered
           ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found`
-          : `${counted(live)} in progress`,
-        message: html`${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
+          : `${counted(live)} in progress`}.</b>
+          ${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
           !hasChildren(this.filters) && 'top-level '}workflows, newest first.`,
         actions: !this.filters.signal
           && html`<a class="button" href="${workflowsPage({ ...this.filters, signal: '*' })}">Waiting for a signal</a>`,
