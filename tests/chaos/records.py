@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from raftq_cluster.core.operations import Modify
 from tests.checkers.history import Call, History
 
 
@@ -20,7 +21,7 @@ def write(history: History, path: Path) -> None:
 
 
 def _line(call: Call) -> dict[str, Any]:
-    deletes = call.operation[5] if call.kind == "modify" and call.operation else ()
+    deletes = call.operation.deletes if isinstance(call.operation, Modify) else ()
     return {
         "client": call.client, "kind": call.kind, "began_ns": call.began_ns, "ended_ns": call.ended_ns,
         "status": call.status, "index": call.index, "node": call.node, "attempts": call.attempts,
