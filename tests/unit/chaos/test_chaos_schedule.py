@@ -14,6 +14,10 @@ def test_plan_uses_every_fault_kind_before_repeating() -> None:
         assert Counter(names[start : start + len(NAMES)]) == Counter(NAMES)
 
 
+def test_plan_isolates_the_leader_first() -> None:
+    assert {plan(seed, 3, NAMES, 1)[0][0].name for seed in range(20)} == {"isolate_leader"}
+
+
 def test_plan_orders_faults_within_round() -> None:
     for faults in plan(5, 3, NAMES, 6):
         times = [fault.at_s for fault in faults]
