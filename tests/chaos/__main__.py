@@ -10,7 +10,7 @@ import traceback
 from pathlib import Path
 from typing import Final
 
-from tests.chaos import disks, html_report, report
+from tests.chaos import disks, html_report, report, starvation
 from tests.chaos.balancer import load_balancer
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.schedule import NEEDS_DISKS, plan
@@ -50,11 +50,14 @@ class Run:
         assert task is not None
         for number in (signal.SIGTERM, signal.SIGHUP):  # clean up, as after Ctrl-C
             loop.add_signal_handler(number, task.cancel)
+        measuring = asyncio.create_task(starvation.measure())
         try:
             await self._run()
         except Exception as error:  # noqa: BLE001 - an uncaught error exits with 1, which means a violation
             say(traceback.format_exc())
             self._setup.findings.append(f"{HARNESS_ERROR}{error!r}")
+        finally:
+            measuring.cancel()
 
     async def _run(self) -> None:
         options = self._options

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.chaos.availability import Span
+from tests.chaos.starvation import Delay, patience
 from tests.checkers.history import HARNESS_ERROR
 from tests.support.processes.node import REPOSITORY, child_environment
 
@@ -49,6 +50,10 @@ class Call(NamedTuple):
             for span in spans
             if span.from_ns < self.ended_ns and span.until_ns > self.began_ns
         }
+
+    def describe(self, spans: Sequence[Span]) -> str:
+        """Return the kind of the call and its faults, for a message."""
+        return f"a {self.kind} during {', '.join(sorted(self.faults(spans))) or 'no fault'}"
 
 
 def _has_started(lines: Path) -> bool:
@@ -88,7 +93,7 @@ class Application:
                 cwd=REPOSITORY, env=child_environment(),
             )  # fmt: skip
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(WAIT_S * patience()):
                 while process.returncode is None and not (_has_started(lines) or findings):
                     await asyncio.sleep(0.1)
             yield
@@ -96,7 +101,7 @@ class Application:
                 assert process.stdin is not None
                 process.stdin.close()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(process.wait(), WAIT_S)
+                    await asyncio.wait_for(process.wait(), WAIT_S * patience())
                 self.exit_code = process.returncode
         finally:
             with suppress(ProcessLookupError):
@@ -117,8 +122,8 @@ class Application:
             else:
                 self.runs.update(fields)
 
-    def findings(self, spans: Sequence[Span], excused: Sequence[Span]) -> Iterator[str]:
-        """Yield the violations. ``spans`` covers all faults, and ``excused`` the periods in which calls may fail."""
+    def findings(self, spans: Sequence[Span]) -> Iterator[str]:
+        """Yield the violations that lack of CPU cannot explain. ``spans`` covers all faults."""
         if self.exit_code is None:
             yield f"no progress: the application still waits {WAIT_S:g} s after healing"
         elif self.exit_code:
@@ -128,12 +133,20 @@ class Application:
             if count > 1:
                 yield f"repeated work: {name} ran {count} times"
         for call in self.calls:
+            if call.error and not call.is_retryable:
+                yield f"call failed: {call.describe(spans)} got {call.error}"
+
+    def delays(self, spans: Sequence[Span], excused: Sequence[Span]) -> Iterator[Delay]:
+        """Yield the calls that were slow or ended with a retryable error, except during the ``excused`` periods."""
+        for call in self.calls:
+            if call.faults(excused):
+                continue
+            period = (call.began_ns, call.ended_ns)
             took_s = (call.ended_ns - call.began_ns) / 1e9
-            during = ", ".join(sorted(call.faults(spans))) or "no fault"
-            if call.error and not (call.is_retryable and call.faults(excused)):
-                yield f"call failed: a {call.kind} during {during} got {call.error}"
-            elif call.kind == "job" and took_s > MAX_PAUSE_S and not call.faults(excused):
-                yield f"call paused: a job during {during} took {took_s:.1f} s"
+            if call.is_retryable:
+                yield Delay(*period, f"call failed: {call.describe(spans)} got {call.error}")
+            elif call.kind == "job" and took_s > MAX_PAUSE_S and not call.error:
+                yield Delay(*period, f"call paused: {call.describe(spans)} took {took_s:.1f} s")
 
     def _scheduling_violations(self) -> Iterator[str]:
         """Yield a violation for starved jobs, and for groups that ran out of order. No fault excuses either.
@@ -155,6 +168,7 @@ class Application:
         return Counter(
             {
                 "calls under faults": len(checked),
+                "jobs under faults": sum(call.kind == "job" for call in checked),
                 "jobs and steps": len(self.runs),
                 "competing jobs": len(self.runs.keys() & self.enqueued),
                 "strict groups": sum(any(starts) for starts in self.starts.values()),

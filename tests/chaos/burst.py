@@ -89,7 +89,7 @@ async def check_burst(url: str, *, is_single_fault: bool = True) -> str:
         )
     burst = Burst(*json.loads(output))
     if burst.wrong_results:
-        return f"call failed: {burst.wrong_results} large results are wrong"
+        return f"corrupt value: {burst.wrong_results} large results are wrong"
     if burst.runs > _CHAOS_JOBS and is_single_fault:
         return f"repeated work: {_CHAOS_JOBS} jobs with large results ran {burst.runs} times"
     return ""

@@ -10,6 +10,7 @@ from typing import Any, Final
 from unittest import mock
 
 from raftq_cluster.backends.raft.consensus.member import Consensus
+from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.core.machine import Machine
 from tests.simulation import mutants as simulated
 
@@ -31,6 +32,16 @@ def commit_alone(patch: Any) -> None:
     patch(Consensus, "send_round", alone)
 
 
+def elect_late(patch: Any) -> None:
+    """Make a follower wait ten seconds longer before it starts an election. Nothing is lost, but a failover is slow."""
+    timeout_s = RaftCore._election_timeout_s
+
+    def longer(self: Any) -> float:
+        return timeout_s(self) + 10.0
+
+    patch(RaftCore, "_election_timeout_s", longer)
+
+
 def expire_by_the_wall_clock(patch: Any) -> None:
     """Make each node expire leases by its own wall clock instead of the timestamps in the log."""
     change = Machine.apply_without_hash
@@ -43,6 +54,7 @@ def expire_by_the_wall_clock(patch: Any) -> None:
 
 MUTANTS: Final[dict[str, Callable[[Any], None]]] = {
     "commit_alone": commit_alone,
+    "elect_late": elect_late,
     "expire_by_the_wall_clock": expire_by_the_wall_clock,
     **{name: bug.apply for name, bug in simulated.MUTANTS.items() if name not in _SIMULATED_ONLY},
 }

@@ -20,6 +20,7 @@ from tests.chaos.rounds import Result
 
 _MAX_FINDINGS: Final = 20
 _MAX_FINDING_LENGTH: Final = 600
+_STARVED: Final = "other programs starved the test of CPU"
 
 
 def say(line: str) -> None:
@@ -112,15 +113,22 @@ def conclusion(
     """Return the conclusion. ``is_complete`` says that all checks have run, even if there are findings."""
     violations = violations_of(results)
     errors = errors_of(results)
+    inconclusive = [finding for result in results for finding in result.inconclusive]
     findings = []
-    for title, found in (("violations", violations), ("harness errors", errors)):
+    for title, found in (
+        (f"delays that do not count, because {_STARVED}", inconclusive),
+        ("violations", violations),
+        ("harness errors", errors),
+    ):
         if found:
             findings.append(f"\n{title}: {len(found)}")
             findings += (f"  {finding[:_MAX_FINDING_LENGTH]}" for finding in found[:_MAX_FINDINGS])
     counts = sum((result.counts for result in results), Counter[str]())
     violated = Counter(guarantee_of(finding, guarantees) for finding in violations)
-    # A violation or error ends the round before all checks have run, so the other guarantees cannot be marked "ok".
-    without_violation = "incomplete" if findings and not is_complete else "ok"
+    starved = {guarantee_of(finding, guarantees) for finding in inconclusive}
+    # If a violation or error has ended a round before all checks had run, the other guarantees cannot be marked "ok".
+    is_cut_short = any(result.findings and not result.is_complete for result in results)
+    without_violation = "incomplete" if is_cut_short and not is_complete else "ok"
     checks = []
     for guarantee in guarantees:
         count = counts[guarantee.evidence]
@@ -129,8 +137,11 @@ def conclusion(
         if violated[guarantee]:
             status = "VIOLATED"
             detail = f"violations: {violated[guarantee]}"
+        elif guarantee in starved:
+            status = "not tested"
+            detail = _STARVED
         checks.append((status, guarantee.text, detail))
-    tested = sum(counts[guarantee.evidence] > 0 for guarantee in guarantees)
+    tested = sum(status != "not tested" for status, _, _ in checks)
     faults = _plural(sum(result.faults.total() for result in results), "fault")
     verdict = verdict_of(results)
     reasons = {

@@ -14,6 +14,12 @@ SLOW = Call("job", S, S, 20 * S)
 SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
 
 
+def findings_of(call, spans, excused):
+    application = Application([call])
+    delays = application.delays(spans, excused)
+    return [*application.findings(spans), *(delay.finding for delay in delays)]
+
+
 @pytest.mark.parametrize(
     ("call", "spans", "kinds"),
     [
@@ -25,7 +31,7 @@ SPLIT, OUTAGE = Span(0, 5 * S, "split"), Span(0, 40 * S, "outage")
     ],
 )
 def test_findings_excuse_only_retryable_errors_during_outages(call, spans, kinds):
-    findings = Application([call]).findings(spans, excused_spans(spans, is_single_fault=True))
+    findings = findings_of(call, spans, excused_spans(spans, is_single_fault=True))
     assert [finding.partition(":")[0] for finding in findings] == kinds
 
 
@@ -41,11 +47,11 @@ def test_large_write_excuses_an_error_only_on_a_link_with_little_bandwidth(
         history.Call("large1", "modify", write_ns, ended_ns=7 * S),
     )
     excused = excused_spans(spans, [write], is_single_fault=True)
-    assert any(Application([FAILED]).findings(spans, excused)) != is_excused
+    assert any(findings_of(FAILED, spans, excused)) != is_excused
 
 
 def test_findings_report_repeated_work_even_after_an_outage():
-    findings = Application(runs=Counter(a=1, b=2)).findings([OUTAGE], [OUTAGE])
+    findings = Application(runs=Counter(a=1, b=2)).findings([OUTAGE])
     assert list(findings) == ["repeated work: b ran 2 times"]
 
 
@@ -57,13 +63,13 @@ def test_findings_report_reordered_strict_group_even_after_an_outage(starts, is_
     application = Application()
     for position in starts:
         application.read(f'["start", "a", {position}]\n["start", "b", 0]')
-    kinds = [it.partition(":")[0] for it in application.findings([OUTAGE], [OUTAGE])]
+    kinds = [it.partition(":")[0] for it in application.findings([OUTAGE])]
     assert kinds == ["reordered"] * is_reordered
 
 
 def test_findings_report_job_that_has_not_run_after_healing():
     application = Application()
     application.read('["run", "a"]\n["enqueued", "a", "b"]')
-    assert list(application.findings([], [])) == []  # another finding has cut the round short
+    assert list(application.findings([])) == []  # another finding has cut the round short
     application.exit_code = None
-    assert "starved: b had not run 90 s after healing" in application.findings([OUTAGE], [OUTAGE])
+    assert "starved: b had not run 90 s after healing" in application.findings([OUTAGE])
