@@ -17,6 +17,7 @@ class Cluster:
         self.now_s = 0.0
         self.leader, self.term = "n1", 3
         self.lost: set[str] = set()
+        self.last_contact_ms: dict[str, int] = {}
         self.learners: list[str] = []
         self.free_bytes = 100 * MIB
         self.log = StatusLog(lambda: self.now_s)
@@ -26,7 +27,8 @@ class Cluster:
         members = [
             MemberStatus(
                 id=id_, role="lost" if id_ in self.lost else "follower", peer="", http="", text="",
-                applied=0, lag=0, last_contact_ms=0, version="", is_voter=id_ not in self.learners,
+                applied=0, lag=0, last_contact_ms=self.last_contact_ms.get(id_, 0), version="",
+                is_voter=id_ not in self.learners,
             )
             for id_ in ("n1", "n2", "n3", *self.learners)
         ]  # fmt: skip
@@ -102,4 +104,18 @@ def test_status_log_reports_full_disk_and_recovery(
     assert caplog.messages == [
         "the disk of this node is nearly full: 60 MiB are left for new tasks; see df and df -i",
         "the disk of this node has free space again: 70 MiB",
+    ]
+
+
+def test_status_log_does_not_count_silent_voter_that_is_not_yet_lost(
+    seen: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen.leader, seen.last_contact_ms = "", {"n2": 3_000, "n3": -1}
+    for _ in range(int(LEADERLESS_S) + 1):
+        seen.tick()
+    seen.last_contact_ms = {"n3": -1}
+    seen.tick()
+    assert caplog.messages == [
+        "no leader: this node reaches 1 of 3 voters, itself included",
+        "no leader: this node reaches 2 of 3 voters, itself included",
     ]

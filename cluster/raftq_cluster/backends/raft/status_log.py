@@ -8,6 +8,8 @@ from raftq_cluster.backends.api import MemberStatus
 
 # Warn after this long without a leader. It is longer than an election, so a normal change of leader gives no warning.
 LEADERLESS_S: Final = 3.0
+# Members report once a second. A silent one becomes "lost" only after the warning above, so its role does not tell.
+REACHED_MS: Final = 2_000
 
 _log = logging.getLogger(__name__)
 
@@ -19,7 +21,7 @@ class StatusLog:
         self._monotonic = monotonic
         self._leader = ""
         self._leader_seen_s = monotonic()  # when a leader was last known
-        self._is_leaderless = False
+        self._reached: int | None = None  # the count in the last warning, until there is a leader
         self._lost: set[str] = set()
         self._is_full = False
 
@@ -59,17 +61,21 @@ class StatusLog:
     def _log_leader_change(self, leader: str, term: int, members: tuple[MemberStatus, ...]) -> None:
         now_s = self._monotonic()
         if leader:
-            if leader != self._leader or self._is_leaderless:
+            if leader != self._leader or self._reached is not None:
                 _log.info("%s is the leader in term %d", leader, term)
             self._leader = leader
             self._leader_seen_s = now_s
-            self._is_leaderless = False
-        elif now_s - self._leader_seen_s >= LEADERLESS_S and not self._is_leaderless:
-            self._is_leaderless = True
+            self._reached = None
+        elif now_s - self._leader_seen_s >= LEADERLESS_S:
             voters = [member for member in members if member.is_voter]
-            reachable = sum(member.role != "lost" for member in voters)
-            _log.warning(
-                "no leader: this node reaches %d of %d voters, itself included",
-                reachable,
-                len(voters),
+            reached = sum(
+                member.role != "lost" and 0 <= member.last_contact_ms < REACHED_MS
+                for member in voters
             )
+            if reached != self._reached:
+                _log.warning(
+                    "no leader: this node reaches %d of %d voters, itself included",
+                    reached,
+                    len(voters),
+                )
+            self._reached = reached
