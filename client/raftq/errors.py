@@ -118,7 +118,7 @@ class UntrustedCertificate(RaftqError):  # noqa: N818 - public name
 
 
 class MisuseError(RaftqError, RuntimeError):
-    """The client is closed, or belongs to another process or event loop."""
+    """The client is closed, belongs to another process or event loop, or got an argument of the wrong type."""
 
     code = "misuse"
 

@@ -7,12 +7,12 @@ To save bytes, the response to a change leaves out what the client already knows
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar, get_args, get_type_hints
 
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
-from raftq.errors import InvalidRequest
+from raftq.errors import InvalidRequest, MisuseError
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
 from raftq.model.task_logs import Append, Emit, Post, Trim
 from raftq.model.values import cached_value, decode_json
@@ -386,6 +386,9 @@ class Modification:
     """Several changes that are applied atomically.
 
     A worker's handler can return it. The fields are the arguments of ``AsyncClient.modify``.
+
+    Raises:
+        MisuseError: a field is not a list of the right type.
     """
 
     inserts: Sequence[Insert] = ()
@@ -401,6 +404,38 @@ class Modification:
     doc_deletes: Sequence[Doc | DocTarget] = ()
     doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
     doc_leases: Sequence[documents.DocLease] = ()
+
+    def __post_init__(self) -> None:
+        for name in _PART_TYPES:
+            if (parts := getattr(self, name)) != ():
+                object.__setattr__(self, name, checked_parts(name, parts))
+
+
+# The types that each field of a Modification may contain.
+_PART_TYPES: Final[dict[str, tuple[type, ...]]] = {
+    name: get_args(part) or (part,)
+    for name, hint in get_type_hints(Modification).items()
+    for part in get_args(hint)
+}
+
+
+def checked_parts(name: str, parts: Iterable[T]) -> Sequence[T]:
+    """Return the list ``name`` of a modification as a sequence. Raise MisuseError if it has a wrong type."""
+    if not isinstance(parts, (list, tuple)):
+        if not isinstance(parts, Iterable):
+            raise _wrong_part(name, f"it is a {type(parts).__name__}")
+        parts = list(parts)
+    types = _PART_TYPES[name]
+    for part in parts:
+        if not isinstance(part, types):
+            raise _wrong_part(name, f"it contains a {type(part).__name__}")
+    return parts
+
+
+def _wrong_part(name: str, found: str) -> MisuseError:
+    expected = " or ".join(type_.__name__ for type_ in _PART_TYPES[name])
+    source = " (from task.change)" if name == "changes" else ""
+    return MisuseError(f"{name} must be a list of {expected}{source}, but {found}")
 
 
 class IndexedReply(Struct, kw_only=True):
