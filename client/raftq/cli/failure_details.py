@@ -4,11 +4,10 @@ It shows an error, what the failed tasks have in common, and the command that re
 """
 
 from collections.abc import Iterator
-from shlex import quote
 from typing import TYPE_CHECKING
 
 from raftq.cli.times import local_clock
-from raftq.wire.command_line import command_line
+from raftq.wire.command_line import command_line, quoted
 from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
@@ -28,8 +27,8 @@ def failure_details(
             yield name, [f"{local_clock(at)}, {format_duration(now_ms - at)} ago"]
     compared = f"the values of {explanation.sampled} of them were compared with {explanation.others} that did not fail"
     yield "shared", [*map(_describe_trait, explanation.shared), compared]
-    selector = f"--error {quote(failure.error)}" if failure.error else "--all"
-    selector += f" --group {quote(group)}" if group else ""
+    selector = f"--error {quoted(failure.error)}" if failure.error else "--all"
+    selector += f" --group {quoted(group)}" if group else ""
     yield "again", [command_line("raftq requeue", failure.queue, options=selector)]
 
 

@@ -6,8 +6,10 @@ from shlex import quote
 
 def quoted(text: str) -> str:
     """Quote a word for the shell, so that people can still read it: ``"it's"`` and not ``'it'"'"'s'``."""
-    is_safe_in_double_quotes = set('"$`\\!').isdisjoint(text)
-    return f'"{text}"' if "'" in text and is_safe_in_double_quotes else quote(text)
+    is_safe_in_double_quotes = set("$`\\!").isdisjoint(text)
+    if "'" in text and is_safe_in_double_quotes:
+        return '"' + text.replace('"', '\\"') + '"'
+    return quote(text)
 
 
 def options_of(fields: Mapping[str, object]) -> str:

@@ -1,7 +1,9 @@
 """``raftq failures`` lists errors, and explains one in words that can be pasted."""
 
 import json
+import shlex
 
+from msgspec.structs import replace
 from tests.support.client.raftq_command import NOW_MS, invoke
 from tests.support.client.recording_client import RecordingClient
 
@@ -127,3 +129,11 @@ def test_failures_retrying_hint_keeps_filters():
 def test_failures_prints_unknown_first_failure_as_null():
     ran = invoke(RecordingClient(failures=[RETRIED]), "failures", "--retrying")
     assert json.loads(ran.out)["first"] is None
+
+
+def test_failures_why_quotes_an_error_with_both_kinds_of_quotes_readably():
+    failure = replace(REFUSED, error="""KeyError("'to' is missing")""")
+    client = RecordingClient(failures=[failure], failure=replace(TOLD, failure=failure))
+    command = invoke(client, "failures", "--why", "-o", "table").out.splitlines()[-1]
+    assert command.endswith(r'''--error "KeyError(\"'to' is missing\")"''')
+    assert shlex.split(command)[-1] == failure.error

@@ -1,6 +1,5 @@
 """``raftq failures``: count failed tasks by error, and explain an error."""
 
-import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
@@ -11,6 +10,7 @@ from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import filter_options, not_empty
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.terminal import echo, labelled
+from raftq.wire.command_line import quoted
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -136,7 +136,8 @@ def _report_retrying(invocation: Invocation, client: "Client", selection: _Selec
         subject = "1 more task has" if tasks == 1 else f"{tasks} more tasks have"
         hint = ["raftq", "failures", path, "--retrying", *(["--err", err] if err else [])]
         hint += ["--group", group] if group else []
-        invocation.say(f"{subject} an error and will be retried: {shlex.join(filter(None, hint))}")
+        words = " ".join(quoted(word) for word in hint if word)
+        invocation.say(f"{subject} an error and will be retried: {words}")
         error = most_frequent.error or "(no message)"
         invocation.say(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}")
 

@@ -32,6 +32,10 @@ _match_server = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
+# The number in raftq's own error for a poison task is the queue's limit, so it does not vary between tasks.
+_is_expiry_error = re.compile(
+    r"the lease expired [0-9]+ times in a row before the work was done"
+).match
 # Ports at or above this number are usually client ports, which differ for each connection. So an address with such a
 # port is masked.
 MIN_EPHEMERAL_PORT: Final = 32_768
@@ -40,6 +44,8 @@ MIN_EPHEMERAL_PORT: Final = 32_768
 @lru_cache(maxsize=4_096)
 def mask_error(line: str) -> str:
     """Mask the words of an error line that vary between tasks that failed for the same reason."""
+    if _is_expiry_error(line):
+        return line
     words = line.split(" ")
     triples = zip(["", *words[:-1]], words, [*words[1:], ""], strict=True)
     return " ".join(
