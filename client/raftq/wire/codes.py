@@ -44,7 +44,7 @@ _ALL: Final = (
         "unavailable",
         503,
         True,
-        "Nothing was applied, for example because the cluster has no leader",
+        "Nothing was applied, because the node cannot serve requests now",
     ),
     # Unknown outcome: retry with the same idempotency key to find out.
     Code("outcome_unknown", 504, True, "The request may or may not have been applied"),

@@ -107,7 +107,10 @@ OPERATOR_ROUTES: Final = (
         parameters=(
             (
                 "noleader",
-                "Return 200 even if there is no leader, for example while a cluster is being formed.",
+                (
+                    "Return 200 even if there is no leader, for example during a partition."
+                    " The nodes of a new cluster open their ports only when all of them are up."
+                ),
             ),
         ),
         media_types=("text/plain",),
