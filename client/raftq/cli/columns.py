@@ -437,7 +437,7 @@ MEMBERS: Final = TableLayout(
         Column("peer", "PEER", _field("peer"), wide=True),
         _number_column("applied", "APPLIED", spare=True),
         _number_column("lag", "BEHIND"),
-        Column("verified", "VERIFIED", _verified, right=True, only_if_any=True, spare=True),
+        Column("verified", "VERIFIED", _verified, right=True, wide=True),
         Column("last_contact_ms", "LAST CONTACT", _last_contact, right=True),
         Column("clock", "CLOCK", _clock, right=True),
         Column("disk_stalled", "DISK", _disk, only_if_any=True),
@@ -445,6 +445,14 @@ MEMBERS: Final = TableLayout(
         Column("version", "VERSION", _field("version")),
     ),
     document=document_of,
+)
+# PostgreSQL nodes have no peer addresses, report no lag, and use the database's clock.
+POSTGRES_MEMBERS: Final = MEMBERS._replace(
+    columns=[
+        column._replace(header="STATE") if column.name == "role" else column
+        for column in MEMBERS.columns
+        if column.name not in {"peer", "lag", "clock"}
+    ]
 )
 # The rows of `raftq cluster verify`.
 VERIFIED: Final = TableLayout(

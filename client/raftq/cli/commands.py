@@ -27,18 +27,28 @@ class Entry(NamedTuple):
 
 
 SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
+    "Queues and tasks": {
+        "task": Entry("task", "Insert, claim and change tasks, for your own consumers"),
+        "queues": Entry("queues", "List, pause and configure queues"),
+        "move": Entry("move", "Move the tasks of a queue to another one"),
+        "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
+        "doc": Entry("doc", "List and change docs (stored values)"),
+    },
+    "The cluster": {
+        "cluster": Entry("cluster", "Show and change the nodes"),
+        "check": Entry("check", "Check the cluster's health, for monitoring"),
+        "top": Entry("top", "Show a live view of the queues"),
+        "tail": Entry("tail", "Stream events"),
+    },
     "Run and watch": {
         "work": Entry("work", "Run jobs, or a command for each task of a queue"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "workflows": Entry("workflows", "List live and ended workflows"),
-        "check": Entry("check", "Check the cluster's health, for monitoring"),
         "get": Entry("get", "Show a job, workflow or task, by id or key"),
         "history": Entry("history", "Search the jobs that have ended"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
-        "top": Entry("top", "Show a live view of the queues"),
-        "tail": Entry("tail", "Stream events"),
         "schema": Entry("schema", "Print the types of an app's functions as JSON Schema"),
     },
     "Control and repair": {
@@ -48,15 +58,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "rerun": Entry("rerun", "Enqueue a new job like one that has ended"),
         "fork": Entry("fork", "Continue a copy of a workflow from one of its steps"),
     },
-    "Queues and tasks": {
-        "queues": Entry("queues", "List, pause and configure queues"),
-        "move": Entry("move", "Move the tasks of a queue to another one"),
-        "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
-        "task": Entry("task", "Insert, claim and change tasks, for your own consumers"),
-        "doc": Entry("doc", "List and change docs (stored values)"),
-    },
     "Operate": {
-        "cluster": Entry("cluster", "Show and change the nodes"),
         "cert": Entry("cert", "Create certificates"),
         "token": Entry("token", "Create tokens"),
         "pg": Entry("pg", "Create, upgrade and inspect the tables in PostgreSQL"),

@@ -33,7 +33,8 @@ class Advice(NamedTuple):
 
 _NO_NODE_REACHABLE: Final = Advice(
     UNAVAILABLE,
-    "check that a node is running (raftqd dev starts one), and that --url or RAFTQ_URL has its address",
+    "check that a node is running (raftqd dev starts one), and that --url or RAFTQ_URL has its address."
+    " A new cluster opens its ports only when all its nodes are up: their logs say whom they wait for",
 )
 _BY_LIMIT: Final = {
     "max_tasks": "finish or delete tasks, or raise the limit: raftq queues set QUEUE --max-tasks N",

@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -87,6 +88,19 @@ class Invocation:
     def resolved_url(self) -> str:
         """The URL of the nodes, or the default URL."""
         return self.url or DEFAULT_URL
+
+    def single_nodes(self) -> dict[str, "Invocation"]:
+        """Return an invocation for each node in the URL, by address. The dict is empty if there is only one node."""
+        from raftq.transport.urls import parse_urls, split_secret
+
+        urls, secret = split_secret(self.resolved_url)
+        addresses = [str(address) for address in parse_urls(urls)]
+        if len(addresses) == 1:
+            return {}
+        nodes = {address: copy(self) for address in addresses}
+        for address, single_node in nodes.items():
+            single_node.url = address.replace("://", f"://{secret}@") if secret else address
+        return nodes
 
     def export_to_environment(self) -> None:
         """Export URL, credentials and release as environment variables, for user code and child processes."""

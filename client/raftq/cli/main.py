@@ -18,10 +18,11 @@ from raftq.cli.terminal import echo
 
 DEBUG_VARIABLE: Final = "RAFTQ_DEBUG"
 _EXAMPLES: Final = (
-    "raftq work shop",
-    "raftq jobs /shop --state failed",
-    "raftq workflows --signal approval",
+    "raftq task put emails 42",
+    "raftq task claim emails | raftq task done -",
+    "raftq cluster",
     "raftq check",
+    "raftq work shop",
 )
 
 
@@ -122,7 +123,7 @@ def _report_failure(error: Exception) -> int:
 @connection_options
 @click.pass_context
 def root(ctx: click.Context) -> None:
-    """Run and watch jobs and workflows, and manage tasks, queues and nodes.
+    """Insert, claim and modify tasks, watch the cluster, and run jobs and workflows.
 
     Exit codes: 0 success, 1 error, 2 usage error, 3 the task has changed, 4 nothing found, 5 no node or no leader, 6
     access denied, 7 outcome unknown.

@@ -140,7 +140,7 @@ def test_queues_cluster_and_top_show_state(command, queue):
     (shown,) = rows(command("queues", "--exact", queue))
     assert (shown["tasks"], shown["delayed"], shown["ready"]) == (1, 1, 0)
     assert "DELAYED" in command("queues", "-o", "table")
-    assert json.loads(command("cluster"))["members"][0]["role"] == "leader"
+    assert json.loads(command("cluster"))["role"] == "leader"
     assert json.loads(command("cluster", "time"))["now_ms"] > 1_700_000_000_000
     assert len(json.loads(command("version"))) == 2
     assert f'"{queue}"' in command("tail", "--since", "0", "--prefix", queue, "--count", "1")

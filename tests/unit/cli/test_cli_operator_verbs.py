@@ -112,7 +112,7 @@ def test_queues_pause_dry_run_changes_nothing():
 
 def test_cluster_prints_json_or_table():
     client = RecordingClient(cluster=cluster())
-    document = json.loads(invoke(client, "cluster").out)
+    document = json.loads(invoke(client, "cluster", "-o", "json").out)
     assert (document["leader"], document["members"][0]["id"]) == ("n1", "n1")
     ran = invoke(client, "cluster", "status", "-o", "table")
     assert ran.out.splitlines()[1].split()[:2] == ["n1", "leader"]
@@ -121,7 +121,7 @@ def test_cluster_prints_json_or_table():
 
 def test_cluster_shows_warnings():
     client = RecordingClient(cluster=cluster(warnings=["n2 is full"]))
-    assert json.loads(invoke(client, "cluster").out)["warnings"] == ["n2 is full"]
+    assert json.loads(invoke(client, "cluster", "-o", "json").out)["warnings"] == ["n2 is full"]
     assert "warning: n2 is full" in invoke(client, "cluster", "-o", "table").err
 
 

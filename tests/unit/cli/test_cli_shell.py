@@ -298,3 +298,9 @@ def test_conflict_names_doc_id_or_set_key():
     ran = invoke(RecordingClient(modify=error), "doc", "put", "/ns", "ada", "1")
     assert "doc_insert d: this id is in use" in ran.err
     assert "doc_claim ada: bob has claimed it" in ran.err
+
+
+def test_help_begins_with_the_queue_and_the_cluster():
+    out = invoke(RecordingClient(), "--help").out
+    assert out.index("raftq task claim") < out.index("raftq cluster") < out.index("raftq work")
+    assert out.index("\n  task ") < out.index("\n  cluster ") < out.index("\n  jobs ")

@@ -1,6 +1,7 @@
 """``raftq cluster``: show the nodes and the log time. ``members.py`` has the subcommands that change them."""
 
-from typing import Final
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -8,6 +9,9 @@ from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.error_messages import OK, UNAVAILABLE
 from raftq.cli.invocation import Invocation, connection_options, output_option, table_options
 from raftq.cli.terminal import echo
+
+if TYPE_CHECKING:
+    from raftq.wire.membership import ClusterReply
 
 _SUBCOMMANDS: Final = {
     "Commands": {
@@ -50,36 +54,46 @@ def command(ctx: click.Context) -> int:
 @connection_options
 @click.pass_obj
 def status(invocation: Invocation) -> int:
-    """Show the nodes, which one is the leader, and how much of the log each has applied."""
+    """Show the nodes, which one is the leader, and how much of the log each has applied.
+
+    Asks all nodes in the URL for up to 2 s (--timeout), and shows the view of the leader, or else of a node that has
+    one. -o json prints the whole cluster as one document. The other formats have a row for each node.
+    """
     return _status(invocation)
 
 
 def _status(invocation: Invocation) -> int:
-    from raftq.cli.columns import MEMBERS
-    from raftq.cli.documents import document_of
+    from raftq.cli.cluster_view import fetch_views, print_view
 
-    printer = invocation.printer
-    with invocation.client() as client:
-        cluster = client.cluster()
-    if printer.is_table:
-        printer.rows(MEMBERS, cluster.members)
-        leader = cluster.leader or "none known"
-        invocation.say(
-            f"cluster {cluster.cluster_id}, leader {leader}, term {cluster.term},"
-            f" backend {cluster.backend}, durability {cluster.durability}"
-        )
-        if cluster.shards:
-            shards = [f"{name} ({queues})" for name, queues in cluster.shards.items()]
-            invocation.say(f"shard {cluster.shard} of {', '.join(shards)}")
-        if cluster.banned:
-            invocation.say(f"banned nodes: {', '.join(cluster.banned)}")
-        for warning in cluster.warnings:
-            invocation.say(f"warning: {warning}")
-        for note in cluster.notes:
-            invocation.say(f"note: {note}")
-    else:
-        printer.document(document_of(cluster))
-    return OK if cluster.leader else UNAVAILABLE
+    views = fetch_views(invocation)
+    print_view(invocation.printer, views[0])
+    if invocation.printer.fmt != "json":
+        for line in _summary(views[0], responders={view.node for view in views}):
+            invocation.say(line)
+    return OK if views[0].leader else UNAVAILABLE
+
+
+def _summary(cluster: "ClusterReply", responders: set[str]) -> Iterator[str]:
+    """Yield the lines below the rows."""
+    is_postgres = cluster.backend == "postgres"
+    leader = cluster.leader or "none known"
+    election = "" if is_postgres else f" leader {leader}, term {cluster.term},"
+    yield (
+        f"as seen by {cluster.node}: cluster {cluster.cluster_id},{election}"
+        f" backend {cluster.backend}, durability {cluster.durability}"
+    )
+    unheard = [member.id for member in cluster.members if member.id not in responders]
+    if not cluster.leader and is_postgres:
+        yield f"{cluster.node} cannot use the database"
+    elif not cluster.leader and unheard:
+        yield f"no view from {', '.join(unheard)}, which may know a leader: not in the URL, or no response"
+    if cluster.shards:
+        shards = [f"{name} ({queues})" for name, queues in cluster.shards.items()]
+        yield f"shard {cluster.shard} of {', '.join(shards)}"
+    if cluster.banned:
+        yield f"banned nodes: {', '.join(cluster.banned)}"
+    yield from (f"warning: {warning}" for warning in cluster.warnings)
+    yield from (f"note: {note}" for note in cluster.notes)
 
 
 @click.command("time", cls=Subcommand, examples=("raftq cluster time",))

@@ -133,12 +133,8 @@ def upgrade(invocation: Invocation) -> None:
 
 
 def _report(invocation: Invocation, cluster: "ClusterReply", message: str) -> None:
-    from raftq.cli.columns import MEMBERS
-    from raftq.cli.documents import about_shard, document_of
+    from raftq.cli.cluster_view import print_view
+    from raftq.cli.documents import about_shard
 
-    printer = invocation.printer
-    if printer.is_table:
-        printer.rows(MEMBERS, cluster.members)
-    else:
-        printer.document(document_of(cluster))
+    print_view(invocation.printer, cluster)
     invocation.say(about_shard(cluster, message))
