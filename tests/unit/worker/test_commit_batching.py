@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, Post, TooLarge, Trim
+from raftq.model.docs import DocInsert
 from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
-from raftq.wire.documents import DocInsert
 from raftq.worker.outcomes import commits
 from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
