@@ -372,6 +372,68 @@ def test_check_against_is_ok_if_no_field_loses_its_value(check_refund, place, fi
     assert ran.code == 0, ran
 
 
+DEAD_LETTERS = """
+from pydantic import BaseModel, NegativeInt
+
+class Refund(BaseModel):
+    {fields}
+
+@app.job
+def refund(request: Refund) -> None:
+    raise raftq.Reject("the bank is down")
+"""
+AMOUNT = "amount: int | None = None"
+
+
+@pytest.fixture
+def check_dead_letter(jobs, check, monkeypatch):
+    """Dead-letter a job whose ``Refund`` has these keys, and check code in which the class has these fields."""
+
+    def check_dead_letter(stored: dict[str, int], fields: str) -> Ran:
+        monkeypatch.setattr(app, "functions", dict(app.functions))
+        old = {"app": app, "raftq": raftq, "__name__": __name__}
+        exec(DEAD_LETTERS.format(fields="; ".join(f"{key}: int" for key in stored)), old)
+        handle = old["refund"].enqueue(old["Refund"](**stored))
+        jobs.advance()
+        assert handle.status().state == "failed"
+        new = DEAD_LETTERS.format(fields=fields) if fields else ""
+        return check(("def pack", f"{new}\ndef pack"))
+
+    return check_dead_letter
+
+
+def test_check_against_warns_about_renamed_field_in_dead_letter(check_dead_letter):
+    ran = check_dead_letter({"amount": 5}, "cents: int | None = None")
+    assert ran.code == 1, ran
+    assert "(dead-lettered jobs that could lose a value: 1, such as" in ran.out
+    assert "requeue or remove these jobs before the deploy" in ran.out
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [AMOUNT, "amount: str", "amount: NegativeInt", ""],
+    ids=["unchanged", "other type", "validator", "no function"],
+)
+def test_check_against_neither_counts_nor_requires_dead_letter(check_dead_letter, fields):
+    ran = check_dead_letter({"amount": 5}, fields)
+    assert ran.out == "OK: the code is compatible with all unfinished jobs (3 checked)\n"
+
+
+@pytest.mark.parametrize(
+    ("fields", "says"),
+    [
+        (f"{AMOUNT}; note: str = ''", "declare it as an optional field"),
+        (f"{AMOUNT}; note: str = ''; trace: int | None = None", "OK: "),
+        ("cents: int | None = None; trace: int | None = None", "ignores the stored key 'amount'"),
+    ],
+    ids=["false alarm", "declared", "declared and renamed"],
+)
+def test_check_against_finds_only_real_rename_once_stray_key_is_declared(
+    check_dead_letter, fields, says
+):
+    assert says in check_dead_letter({"trace": 1, "amount": 5}, fields).out
+
+
 def test_check_against_is_ok_for_hint_that_only_pydantic_resolves(check, monkeypatch):
     code = """
 import dataclasses
