@@ -15,6 +15,8 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from raftq.cli.invocation import task_key_hint
+
 
 class Entry(NamedTuple):
     """One subcommand."""
@@ -155,7 +157,13 @@ class Subcommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Remember the raw arguments, and parse them."""
         _remember_raw_args(ctx, args)
-        return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if error.option_name != "--task-key":
+                raise
+            # click would suggest --key, the private key for TLS, or --key-prefix, which selects other tasks too.
+            raise click.UsageError(f"No such option '--task-key'. {task_key_hint()}", ctx) from None
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write examples, then what the subcommand does, then its options."""

@@ -129,7 +129,7 @@ class Invocation:
         if self.timeout is None and not long_running:
             options["unreachable_s"] = UNREACHABLE_S
         if self.key and not (self.cert or os.getenv("RAFTQ_CERT")):
-            raise click.UsageError("--key is the private key for --cert. Did you mean --task-key?")
+            raise click.UsageError(f"--key is the private key for --cert. {task_key_hint()}")
         files = {name: getattr(self, name) for name in ("token_file", "ca", "cert", "key")}
         if any(files.values()):
             from raftq import Credentials
@@ -334,3 +334,11 @@ def release_option(function: Function) -> Function:
 def yes_option(function: Function) -> Function:
     """Add ``--yes``."""
     return _shared_option("--yes", is_flag=True, help="Do not ask for confirmation.")(function)
+
+
+def task_key_hint() -> str:
+    """Return how to select a task by its key for the current command, which may lack ``--task-key``."""
+    ctx = click.get_current_context(silent=True)
+    if ctx and any("--task-key" in param.opts for param in ctx.command.params):
+        return "Did you mean --task-key?"
+    return "To get the id of a task that has a key, run: raftq get FUNCTION --task-key KEY -o id"
