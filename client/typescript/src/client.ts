@@ -194,7 +194,7 @@ export class Client<App = AnyApp> {
    * Calls any JSON endpoint, with failover. `fields` has the path's `{id}`, and the body or the query. A `group`,
    * `key`, `key_prefix`, `id`, `ids`, `queue` or `path` that is null, undefined or `[]` is a `TypeError`. In a
    * request that cancels, requeues, moves or deletes, so is every other filter except `since`. Other empty selectors,
-   * such as `key: ""`, are refused too.
+   * such as `key: ""`, are refused too. A long `key` of a job or schedule is shortened as by `enqueue`.
    */
   async request<M extends Method, P extends Path<M>>(
     method: M,
@@ -207,7 +207,7 @@ export class Client<App = AnyApp> {
     // A bulk change needs a time, so that a retry spares later tasks. A caller who repeats a key must repeat that too.
     if (/^\/v1\/(delete|move)-tasks$/.test(path) && !options?.idempotencyKey)
       fields = { before: (await this.request("GET", "/v1/time", {}, options)).now, ...fields };
-    return this.#transport.call(method, path, fields, options);
+    return this.#transport.call(method, path, withStoredKeys(fields, path), options);
   }
 
   /**
@@ -318,6 +318,13 @@ function notKept(what: string, cause?: Error): RaftqError {
 function checkArgs(args: unknown): Record<string, unknown> {
   if (typeof args === "object" && args && !Array.isArray(args)) return args as Record<string, unknown>;
   throw new TypeError("a job takes its arguments by name, in an object");
+}
+
+/** Returns the fields of a request, with the key of a job or schedule in its stored form. A doc's key has no other. */
+function withStoredKeys(fields: object = {}, path: string): object {
+  const names = path === "/v1/docs" ? [] : path === "/v1/history" ? ["key", "schedule"] : ["key"];
+  const keys = Object.entries(fields).filter(([name, key]) => names.includes(name) && key && typeof key === "string");
+  return { ...fields, ...Object.fromEntries(keys.map(([name, key]) => [name, keyText(key)])) };
 }
 
 /** Returns the same text as Python does, so that a key deduplicates across languages. */

@@ -40,6 +40,15 @@ export function producerTests(port: number): void {
     assert.ok((await client.enqueue(queue, {}, { key, ifKeyExists: "replace" })).isNew);
   });
 
+  test("request finds and cancels a job by its long key", async () => {
+    const [queue, key] = [newQueue(), "é".repeat(129)];
+    const job = await client.enqueue(queue, {}, { key });
+    const { tasks } = await client.request("GET", "/v1/tasks", { queue, key });
+    assert.equal(tasks[0]?.id, job.id);
+    await client.request("POST", "/v1/cancel", { queue, key });
+    assert.equal((await job.status()).state, "cancelled");
+  });
+
   test("enqueue refuses what would be stored as something else", async () => {
     const values = [NaN, new Set([1]), Promise.resolve(), new Date("soon"), Buffer.from("a"), new ArrayBuffer(1)];
     for (const args of [[1], "text", ...values.map((value) => ({ value }))]) {

@@ -129,6 +129,7 @@ def add(
     from raftq.jobs.scheduling.in_code import send
     from raftq.model.values import encode_json
     from raftq.wire.durations import duration_ms
+    from raftq.wire.jobs import stored_key
     from raftq.wire.schedule_documents import SetScheduleRequest
 
     _path, slash, name = job.rpartition("/")
@@ -140,7 +141,7 @@ def add(
         key = blake2b(identity.encode(), digest_size=8).hexdigest()
     fields |= {
         "queue": job,
-        "key": key,
+        "key": stored_key(key),
         "arguments": encode_json(values),
         "overlap": not no_overlap,
         "jitter_ms": duration_ms(jitter),
