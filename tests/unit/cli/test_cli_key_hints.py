@@ -1,4 +1,4 @@
-"""``--key`` names a private key. Whoever means a task's key gets a hint that works for the command."""
+"""``--key`` names a private key. A user who means a task's key gets a hint that works for the command."""
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
