@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType, convert, json
 from msgspec.structs import asdict
@@ -58,6 +58,8 @@ T = TypeVar("T")
 
 _NULL = b"null"
 decode_headers = json.Decoder(wire.Headers).decode
+# The other fields of ``QueueStats`` are only for the node.
+_QUEUE_FIELDS: Final = frozenset(Queue.__struct_fields__)
 
 
 def task_document(
@@ -299,10 +301,9 @@ def _embed_value(document: wire.Task | wire.Doc, value: bytes, encoding: int) ->
 def queue_document(stats: QueueStats) -> Queue:
     """Return the document for a queue's statistics."""
     # Fields that are None are omitted from the response, except ``oldest_ready_at``, which is sent as null.
-    document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
+    present = {"oldest_ready_at": None, **_present_fields(stats)}
+    document: dict[str, Any] = {name: present[name] for name in present.keys() & _QUEUE_FIELDS}
     document["kind"] = wire.KINDS[stats.kind] if stats.kind else UNSET
-    for internal in ("demand", "timeout_ms", "resumed_at", "is_external", "batch_per_group"):
-        del document[internal]
     return Queue(**document, role=role_of(stats.name), function=work_queue_of(stats.name))
 
 
