@@ -7,6 +7,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
@@ -30,6 +31,7 @@ from tests.support.processes.node import (
 )
 
 import raftq
+from raftq_cluster.history.keeper import EXPIRY_INTERVAL_S
 
 pytestmark = pytest.mark.asyncio
 OLDEST_VERSION: Final = 13
@@ -165,9 +167,17 @@ class Site:
         assert acknowledged - self._runs().keys() == set()
         assert set(self._runs().values()) == {1}
         for url in self._urls:
-            check = await asyncio.to_thread(run_raftq, "--url", url, "check", cwd=self._folder)
-            assert check.returncode == 0, check.stdout
+            await self._assert_healthy(url)
         sys.stdout.write(f"each of {len(acknowledged)} acknowledged jobs ran once\n")
+
+    async def _assert_healthy(self, url: str) -> None:
+        """Run ``raftq check``. History work that failed during the switchover causes a warning until its retry."""
+        deadline_s = time.monotonic() + 2 * EXPIRY_INTERVAL_S
+        while True:
+            check = await asyncio.to_thread(run_raftq, "--url", url, "check", cwd=self._folder)
+            if "history" not in check.stdout or time.monotonic() > deadline_s:
+                break
+        assert check.returncode == 0, check.stdout
 
 
 @pytest_asyncio.fixture
