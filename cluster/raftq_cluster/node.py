@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import structlog
 
+from raftq.wire.passwords import without_password
 from raftq.wire.sizes import body_limit
 from raftq_cluster import dialects
 from raftq_cluster.auth.cluster_secret import ClusterSecret
@@ -35,13 +36,7 @@ from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
 from raftq_cluster.config import StartError, describe_listen_error
-from raftq_cluster.config.settings import (
-    Address,
-    Settings,
-    initial_members,
-    join_addresses,
-    without_password,
-)
+from raftq_cluster.config.settings import Address, Settings, initial_members, join_addresses
 from raftq_cluster.history.keeper import MAX_MEMORY_BYTES, History
 from raftq_cluster.history.sqlite import FILE_NAME, SqliteDatabase
 from raftq_cluster.net.listener import check_can_listen

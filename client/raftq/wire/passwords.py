@@ -1,4 +1,4 @@
-"""Mask passwords in the errors of database drivers, which can quote any part of a connection string."""
+"""Hide passwords and tokens: in a connection string, in a URL of nodes, and in an error that a driver has written."""
 
 import re
 from typing import Final
@@ -7,6 +7,26 @@ from urllib.parse import unquote
 # The start of a URL, up to its query. Only the group, which ends at the last "@", can hold a password.
 _URL: Final = re.compile(r"^[\w+]+://(.*@)?[\w.-]*(?::\d+)?(?:/[\w./-]*)?(?=\?[^@]*$|$)")
 _OPTION_NAME: Final = re.compile(r"\b(?:host|port|user|password|service)=")
+
+# Besides passwords, libpq takes OAuth secrets and SCRAM keys.
+_MASKED_OPTION: Final = r"\w*(?:password|_secret|_key)"
+# The places of a password in a DSN. Each group is the text before the password.
+_PASSWORD_FIELD: Final = re.compile(
+    rf"([?&]{_MASKED_OPTION}=)[^&]*"  # in the query of a URL
+    rf"|((?<![^\s;,('\"]){_MASKED_OPTION}\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # NAME=VALUE, quoted or not
+)
+_PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:/]*:).*(?=@)")  # //USER:PASSWORD@
+
+
+def without_password(dsn: str) -> str:
+    """Return a DSN or URL with its password masked. Validate it first: a malformed one can have a password anywhere."""
+    # The field comes first, because an @ in it would make HOST:PORT look like USER:PASSWORD.
+    return _PASSWORD_BEFORE_HOST.sub(r"\1***", _PASSWORD_FIELD.sub(r"\1\2***", dsn))
+
+
+def without_secret(url: str) -> str:
+    """Return a URL without its token, for logs."""
+    return re.sub(r"(?<=://)(?:(?!://).)*@", "", url)  # up to the last "@" before the next URL
 
 
 def mask_credentials(message: str, connection_string: str) -> str:

@@ -7,11 +7,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from raftq.wire.passwords import without_password
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
-from raftq_cluster.config.settings import Settings, without_password
+from raftq_cluster.config.settings import Settings
 
 # PostgreSQL lists the sessions of other roles, but hides their type and their transactions from an ordinary role.
 _OLDEST_TRANSACTION: Final = """

@@ -82,21 +82,6 @@ _HOST_AND_PORT: Final = r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?"
 # The settings in which an operator may put a password. Errors never quote their values.
 SENSITIVE_SETTINGS: Final = ("postgres_dsn", "authorize", "sqs_origin")
 
-# Besides passwords, libpq takes OAuth secrets and SCRAM keys.
-_MASKED_OPTION: Final = r"\w*(?:password|_secret|_key)"
-# The places of a password in a DSN. Each group is the text before the password.
-_PASSWORD_FIELD: Final = re.compile(
-    rf"([?&]{_MASKED_OPTION}=)[^&]*"  # in the query of a URL
-    rf"|((?<![^\s;,('\"]){_MASKED_OPTION}\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # NAME=VALUE, quoted or not
-)
-_PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:/]*:).*(?=@)")  # //USER:PASSWORD@
-
-
-def without_password(dsn: str) -> str:
-    """Return a DSN or URL with its password masked. Validate it first: a malformed one can have a password anywhere."""
-    # The field comes first, because an @ in it would make HOST:PORT look like USER:PASSWORD.
-    return _PASSWORD_BEFORE_HOST.sub(r"\1***", _PASSWORD_FIELD.sub(r"\1\2***", dsn))
-
 
 def peer_addresses(text: str) -> tuple[str, ...]:
     """Parse ``HOST:PORT,...`` into addresses. An empty text has none.

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import click
 
+from raftq.wire.passwords import without_password
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load, load_one
 from raftq_cluster.config.settings import (
@@ -19,7 +20,6 @@ from raftq_cluster.config.settings import (
     OPTIONS_BY_PUBLIC_NAME,
     SENSITIVE_SETTINGS,
     Settings,
-    without_password,
 )
 from raftq_cluster.process.memory_limit import fit_to_memory
 from raftq_cluster.process.signals import SIGNAL_EXIT_BASE

@@ -5,16 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftq.wire.passwords import without_password
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.files import signature_of
 from raftq_cluster.config.loader import MAX_FILE_BYTES, Loaded, load
-from raftq_cluster.config.settings import (
-    OPTIONS,
-    OPTIONS_BY_PUBLIC_NAME,
-    Address,
-    Settings,
-    without_password,
-)
+from raftq_cluster.config.settings import OPTIONS, OPTIONS_BY_PUBLIC_NAME, Address, Settings
 
 
 def loaded(directory: Path, *, env=None, config=None, **flags) -> Loaded:

@@ -12,9 +12,9 @@ from structlog.testing import capture_logs
 from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, InvalidRequest
-from raftq.adapters.celery.layout import without_secret
 from raftq.testing import MemoryQueue
 from raftq.transport.credentials import Credentials, secret_of
+from raftq.wire.passwords import without_secret
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal
@@ -169,10 +169,15 @@ def test_import_does_not_quote_malformed_source(command, scheme, monkeypatch):
     passwords = ["s3cret%", "s3cret#x", "s3cret x", "[s3cret]", "x@S3CRET/x", "x@s3%63ret/x"]
     urls = [f"SCHEME://u:{password}@h" for password in passwords]
     others = ["SCHEME+driver://u:s3cret@h", "SCHEME://h?password=x&s3cret"]
+    errors = ""
     for value in [*MALFORMED, AMBIGUOUS, *urls, *others]:
         ran = run_import(command, value.replace("SCHEME", scheme))
-        assert PASSWORD not in ran.err.lower()
         assert ran.code != 0
+        errors += ran.err
+    assert PASSWORD not in errors.lower()
+    # Without these checks, the test would pass if no source had reached its driver.
+    assert "is not installed" not in errors
+    assert "***" in errors
 
 
 @pytest.mark.parametrize(

@@ -94,8 +94,3 @@ def warn_ignored(kind: str, names: Iterable[str] | None, known: Iterable[str] = 
     """Warn about the settings that are not ``known``, once in a process. They had an effect with the old broker."""
     for name in sorted({*(names or ())} - {*known}):
         warn_once(f"raftq ignores the {kind} {name}")
-
-
-def without_secret(url: str) -> str:
-    """Return a URL without its token, for logs."""
-    return re.sub(r"(?<=://)(?:(?!://).)*@", "", url)  # up to the last "@" before the next URL

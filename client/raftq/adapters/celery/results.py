@@ -21,13 +21,7 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import LRUCache
 
 from raftq.adapters.celery.chords import Chords
-from raftq.adapters.celery.layout import (
-    TIMEOUT_S,
-    parse_location,
-    shared_client,
-    warn_ignored,
-    without_secret,
-)
+from raftq.adapters.celery.layout import TIMEOUT_S, parse_location, shared_client, warn_ignored
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.stored_exceptions import without_unknown_classes
@@ -36,6 +30,7 @@ from raftq.client.sync_client import bridge_of
 from raftq.errors import OutcomeUnknown, TooLarge
 from raftq.model.docs import Doc
 from raftq.wire.docs import MAX_AWAITED_DOCS, NO_VERSION
+from raftq.wire.passwords import without_secret
 from raftq.worker.outages import retry_until_resolved
 
 R = TypeVar("R")

@@ -18,18 +18,13 @@ from kombu.transport import virtual
 
 from raftq.adapters.celery.bindings import Bindings
 from raftq.adapters.celery.channel import Channel
-from raftq.adapters.celery.layout import (
-    TIMEOUT_S,
-    parse_location,
-    shared_client,
-    warn_ignored,
-    without_secret,
-)
+from raftq.adapters.celery.layout import TIMEOUT_S, parse_location, shared_client, warn_ignored
 from raftq.adapters.celery.ordering import OPTIONS, Ordering
 from raftq.adapters.celery.queue_expiry import QueueExpiry
 from raftq.adapters.celery.revocations import load_revocations
 from raftq.errors import ConnectionLost, MisuseError, Overloaded, Unavailable
 from raftq.wire.durations import duration_s
+from raftq.wire.passwords import without_secret
 
 SCHEME: Final = "raftq"
 # Use poll where the system has it, because select fails for a file descriptor above 1,023.

@@ -10,10 +10,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 
-from raftq.wire.passwords import mask_credentials
+from raftq.wire.passwords import mask_credentials, without_password
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
-from raftq_cluster.config.settings import without_password
 
 # The node's timeout for one SQL statement. If it is reached, the connection is probably lost, or the commit is waiting
 # for a standby that is down.
