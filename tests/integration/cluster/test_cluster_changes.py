@@ -134,3 +134,15 @@ def test_leadership_transfer_under_load_fails_no_request(tmp_path: Path, count: 
             lead(cluster, cluster.follower())
         load.more(CYCLES)
     assert load.failures == []
+
+
+def test_member_added_through_stale_follower_drops_no_other(tmp_path: Path) -> None:
+    # consensual 0.2.3: a stale follower proposes its own list of members plus the new one, which drops a member.
+    with ClusterProcess(tmp_path, 3) as cluster:
+        stale = cluster.follower()
+        cluster.pause(stale)
+        cluster.join("n4")
+        until(lambda: "n4" in cluster.roles(), "n4 is a member")
+        cluster.resume(stale)
+        cluster.join("n5", stale)
+        until_voters(cluster, "n1", "n2", "n3", "n4", "n5")

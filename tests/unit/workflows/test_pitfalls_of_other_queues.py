@@ -1,7 +1,9 @@
 """Combinations of features that have gone wrong in other queues and workflow engines, each named in its test."""
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime
+from unittest.mock import patch
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
@@ -191,3 +193,130 @@ def test_batch_job_stores_results_that_are_too_large_only_together(app, jobs, lo
     for page, handle in enumerate(handles):
         result = handle.result()
         assert (result.rstrip(), len(result)) == (str(page), result_bytes)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [OSError("down"), raftq.RetryError("busy"), raftq.Snooze("1s"), raftq.Reject("declined")],
+    ids=lambda error: type(error).__name__,
+)
+def test_cancelled_job_stays_cancelled_after_error(app, jobs, log, error):
+    # Payload 3.90.2: an error after a cancellation makes the job runnable again.
+    @app.job(keep="1d")
+    async def export() -> None:
+        log.append("export")
+        with suppress(asyncio.CancelledError):
+            await handle.acancel()
+        raise error
+
+    handle = export.enqueue()
+    jobs.advance("1h")
+    assert (handle.status().state, log) == ("cancelled", ["export"])
+
+
+def test_each_schedule_of_one_function_fires(app, jobs, log):
+    # Payload 3.90.2: only the first of a task's two schedules fires.
+    @app.job
+    async def report(name: str) -> None:
+        log.append((name, jobs.queue.clock.time_ms() // HOUR_MS % 24))
+
+    report.options(key="morning").schedule("0 9 * * *", "morning")
+    report.options(key="evening").schedule("0 17 * * *", "evening")
+    jobs.advance("2d")
+    assert log == [("morning", 9), ("evening", 17)] * 2
+
+
+@pytest.mark.asyncio
+async def test_worker_is_idle_behind_head_of_group_in_backoff(app, jobs, log):
+    # TanStack offline-transactions 1.0.53: a second item turns the first one's backoff into a busy loop.
+    @app.job(order="strict", backoff="1h")
+    async def sync(number: int) -> None:
+        log.append(number)
+        raise OSError("down")
+
+    async def requests_in_ten_minutes() -> int:
+        async with jobs.queue.async_client() as client, serving(app.worker(client=client)):
+            await jobs.queue.clock.advance(0)
+            with patch.object(jobs.queue, "_call", wraps=jobs.queue._call) as call:
+                await jobs.queue.clock.advance(600_000)
+            return call.call_count
+
+    await sync.options(group="acme").aenqueue(0)
+    await jobs.aadvance()
+    alone = await requests_in_ten_minutes()
+    for number in range(1, 4):
+        await sync.options(group="acme").aenqueue(number)
+    assert 0 < await requests_in_ten_minutes() <= alone
+    assert log == [0]
+
+
+def test_next_attempt_sees_empty_progress(app, jobs, log):
+    # doit 0.37.0: an empty result is not recorded, so the one before it stays.
+    values = [5, 0, "x", "", [1], [], True, False, 7, None]
+
+    @app.job(backoff="1s")
+    async def convert() -> None:
+        job = raftq.current_job()
+        log.append(job.progress)
+        if len(log) <= len(values):
+            job.progress = values[len(log) - 1]
+            raise OSError("down")
+
+    convert.enqueue()
+    jobs.advance("1d")
+    assert repr(log) == repr([None, *values])  # because 0 == False
+
+
+def test_replacement_does_not_inherit_progress(app, jobs, log):
+    # Kedro 1.7.0: a resumed run continues from half an output.
+    @app.job(backoff="1h")
+    async def convert(file: str) -> None:
+        job = raftq.current_job()
+        log.append((file, job.progress))
+        if file == "old":
+            job.progress = 400
+            raise OSError("down")
+
+    old = convert.options(key="book").enqueue("old")
+    jobs.advance()
+    assert old.status().progress == 400
+    convert.options(key="book", replace=True).enqueue("new")
+    jobs.advance("2h")
+    assert log == [("old", None), ("new", None)]
+
+
+def test_cancelling_waiting_jobs_frees_no_slot(app, jobs, log):
+    # aiojobs 1.4.0: each cancelled waiting job starts another one, beyond the limit.
+    running = set()
+
+    @app.job(max_running=1)
+    async def render(number: int) -> None:
+        running.add(number)
+        if not log:
+            for waiting in [it for index, it in enumerate(handles) if index != number][:5]:
+                await waiting.acancel()
+        await settle()  # the worker has free slots, and could start another job now
+        log.append(len(running))
+        running.remove(number)
+
+    handles = [render.enqueue(number) for number in range(20)]
+    jobs.advance()
+    assert log == [1] * 15
+
+
+def test_rate_is_not_refilled_by_new_worker_or_other_setting(app, jobs, log):
+    # diskcache 5.6.4: each import of a throttled function refills its bucket.
+    @app.job(rate="3/h", burst=3)
+    async def call() -> None:
+        log.append("call")
+
+    for _ in range(10):
+        call.enqueue()
+    for _ in range(3):
+        jobs.advance()  # starts a new worker
+    for setting in ({"max_tasks": 100}, {"paused": True}, {"paused": False}):
+        app.client.configure(call.queue, **setting)
+        jobs.advance()
+    assert len(log) == 3
+    jobs.advance("20m")
+    assert len(log) == 4
