@@ -116,7 +116,7 @@ def _add_setting(wire: _Package, node: _Package) -> None:
 def _add_operation(node: _Package) -> None:
     declaration = """
         LATER_PAUSE = 127
-        class LaterPause(Command, frozen=True, tag=LATER_PAUSE):
+        class LaterPause(BaseOperation, frozen=True, tag=LATER_PAUSE):
             kind: ClassVar = LATER_PAUSE
             header: OptionalHeader
             queue: str
