@@ -30,9 +30,9 @@ from raftq.client.calls import in_workflow_body
 from raftq.errors import MisuseError
 from raftq.jobs.serialization.stored_errors import name_of
 from raftq.worker.calls.handlers import is_async_function
+from raftq.workflows.commands import Command
 from raftq.workflows.determinism import NondeterminismWarning
 from raftq.workflows.flow import RunningBody, running_body
-from raftq.workflows.machine import Command
 from raftq.workflows.values import digest_of
 
 __all__ = ["RaftqDurability", "as_step"]
@@ -244,7 +244,7 @@ class RaftqDurability(durable_exec.BaseDurabilityCapability[Any]):
                 return await super().wrap_run(ctx, handler=handler)
             except UnexpectedModelBehavior as error:
                 if run.last_request is not None:  # a repair must not reuse that response
-                    machine.blame(run.last_request, error)
+                    machine.failures.blame(run.last_request, error)
                 raise
 
     async def before_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:

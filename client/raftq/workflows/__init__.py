@@ -11,8 +11,8 @@ from raftq.workflows.determinism import NondeterminismWarning
 from raftq.workflows.flow import AsyncFlow
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import ChildCancelled
+from raftq.workflows.signals.updates import Signal, UpdateRequest
 from raftq.workflows.sync_flow import Flow
-from raftq.workflows.updates import Signal, UpdateRequest
 
 __all__ = [
     "AsyncFlow",

@@ -42,9 +42,9 @@ from raftq.worker.outcomes.error_text import headline
 from raftq.worker.outcomes.retry_policy import RETRY_S, backoff_of
 from raftq.worker.shared_state import Limit
 from raftq.worker.streams import Output
+from raftq.workflows.commands import Command
 from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.journal import NO_ROOM
-from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
 
 # When a step fails and will be retried, the journal stores at most this many characters of the error.

@@ -33,18 +33,21 @@ from raftq.wire.task_logs import LogRecord
 from raftq.worker.exceptions import Reject
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.outages import through_outages
+from raftq.workflows.commands import Command
 from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.flow import ChildCall
-from raftq.workflows.machine import Command, WorkflowMachine
+from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.values import to_raw
 
 
-def insert_of(command: Command, number: int, parent: Task, run: str) -> Insert:
+def insert_of(
+    command: Command, number: int, parent: Task, run: str, *, is_cancel_requested: bool
+) -> Insert:
     """Return the insert for a child. Its id has a random part, so that no other client can take the id first."""
     call: ChildCall = command.action
     insert = with_inherited(never_duplicate(call.insert), call.function, parent)
     headers = {**job_state.app_headers(parent), **(insert.headers or {})}
-    if command.is_shielded():
+    if command.is_shielded(is_cancel_requested=is_cancel_requested):
         headers[SHIELD_HEADER] = "on"
     return replace(
         insert,
@@ -87,7 +90,9 @@ async def key_takeover(
     """
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
-        is_obsolete = old.parent in machine.predecessors or old.id in machine.failed_children()
+        is_obsolete = (
+            old.parent in machine.predecessors or old.id in machine.failures.failed_children()
+        )
         if is_obsolete and old.queue == done_queue(insert.queue):
             return old.change(queue=old.queue, at=old.at)
     return None

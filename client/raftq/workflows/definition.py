@@ -314,7 +314,7 @@ class WorkflowSpec(JobSpec):
                 arguments = msgspec.Raw(msgspec.json.encode(task.value))
                 header = msgspec.Raw(msgspec.json.encode(task.job_header))
                 self.body(machine, wire.Start(arguments, "", header=header))
-            return [command.resumes for command in machine.pending if command.resumes]
+            return [command.resumes for command in machine.commands.pending if command.resumes]
         finally:
             machine.close()
 

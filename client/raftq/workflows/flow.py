@@ -50,9 +50,11 @@ from raftq.worker.outcomes.retry_policy import backoff_of
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.body_output import MapProgress
+from raftq.workflows.commands import Command, Decode
 from raftq.workflows.loop import OrderedTask
-from raftq.workflows.machine import Command, Decode, Restart, TakenSignal, WorkflowMachine
-from raftq.workflows.updates import Signal, UpdateRequest, signal_of, types_of
+from raftq.workflows.machine import Restart, WorkflowMachine
+from raftq.workflows.signals.received import TakenSignal
+from raftq.workflows.signals.updates import Signal, UpdateRequest, signal_of, types_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -271,7 +273,7 @@ class BaseFlow:
         Once a workflow has recorded the patch, only code with this call or with :meth:`retire_patch` can continue the
         workflow.
         """
-        return self._machine.patched(name)
+        return self._machine.patches.patched(name)
 
     def retire_patch(self, name: str) -> None:
         """Call this in place of :meth:`patched` once you have deleted the old code path.
@@ -280,7 +282,7 @@ class BaseFlow:
         unfinished workflow has called ``patched(name)``. ``raftq check --against`` tells you when it is safe to delete
         the old path, and when to delete this call.
         """
-        self._machine.retire_patch(name)
+        self._machine.patches.retire(name)
 
     def is_long(self) -> bool:
         """Return whether the journal has reached 500 entries or 16 MiB.
@@ -462,7 +464,7 @@ class AsyncFlow(BaseFlow):
 
     def _ask(self, row: Row, action: Any = None, read: Decode | None = None) -> Command:
         self._check_caller()
-        command = Command(self._machine, row, action, read)
+        command = Command(self._machine.commands, row, action, read)
         if self._options.undo is not None:
             plain = AsyncFlow(self._machine, self._workflow, StepOptions(self._options.overrides))
             command.undo = partial(plain.step, self._options.undo)  # type: ignore[assignment] # it returns a Command
@@ -534,10 +536,10 @@ class AsyncFlow(BaseFlow):
     ) -> list[Any]:
         """Run a child for each item. ``results`` initially holds the items, and each is replaced by its result."""
         self._check_caller()
-        concurrency = self._machine.concurrency_of(f"{function.queue} {len(results)}", concurrency)
+        concurrency = self._machine.maps.begin(f"{function.queue} {len(results)}", concurrency)
         remaining = iter(enumerate(results))
         errors = list[Exception]()
-        counts = self._machine.children
+        counts = self._machine.commands.children
         number = counts.begin_map(len(results))
         progress.add()
 
@@ -578,7 +580,7 @@ class AsyncFlow(BaseFlow):
         """
         self._check_caller()
         self._check_has_no_options("compensate")
-        await self._machine.compensate()
+        await self._machine.compensation.run()
 
     def sleep(self, duration: Duration) -> asyncio.Future[None]:
         """Wait without occupying a worker. A negative timedelta counts as 0."""
@@ -663,16 +665,16 @@ class AsyncFlow(BaseFlow):
         received = await self._next_signal(signals, timeout)
         task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
-            machine.receiving_tasks[task] = received
+            machine.signals.receiving_tasks[task] = received
             # Record this asyncio task as having ended when the signal arrived. That time is used if the workflow
             # asks which of several futures completed first.
             task.ended_in = received.arrival
         signal = next(signal for signal in signals if signal.name == received.signal.name)
         value = received.value
         if types_of(signal).is_update:
-            stored = partial(machine.replies.stored, received.number)
+            stored = partial(machine.signals.replies.stored, received.number)
             value = UpdateRequest(signal, value, partial(self._answer, received.number), stored)
-            machine.replies.open(received.number, received.signal, value)
+            machine.signals.replies.open(received.number, received.signal, value)
         return signal.name, value
 
     async def _next_signal(
@@ -690,22 +692,24 @@ class AsyncFlow(BaseFlow):
         names = tuple(types)
         deadline = None
         try:
-            while (received := machine.take_signal(types, may_wait)) is None:
+            while (
+                received := machine.signals.take(types, may_wait, machine.entry_count, machine.memo)
+            ) is None:
                 deadline = deadline or self._timeout_of(names, timeout)
                 if deadline is not None and deadline.done():
-                    machine.drop_postponed(names)
+                    machine.signals.drop_postponed(names)
                     error = TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
-                    raise machine.blame(deadline, error)
-                receiver = machine.receiver(types)
+                    raise machine.failures.blame(deadline, error)
+                receiver = machine.signals.receivers.add(types)
                 if deadline is not None:
                     deadline.add_done_callback(partial(_wake, receiver))
                 try:
                     await receiver
                 except asyncio.CancelledError:
-                    machine.drop_postponed(names)
+                    machine.signals.drop_postponed(names)
                     raise
                 finally:
-                    del machine.receivers[receiver]
+                    del machine.signals.receivers.waiting[receiver]
         finally:
             if deadline is not None:
                 deadline.cancel()
@@ -719,10 +723,10 @@ class AsyncFlow(BaseFlow):
         machine = self._machine
         purpose = SIGNAL_TIMEOUT + names[0]
         if timeout is not None:
-            return machine.timer(self._time_after(timeout), purpose)
+            return machine.commands.timer(self._time_after(timeout), purpose)
         # This code has no timeout here, but the release that wrote the journal may have had one. So during replay,
         # return a placeholder timer, which fires only if the journal says that the timeout expired.
-        return machine.placeholder(purpose) if machine.is_replaying else None
+        return machine.commands.placeholder(purpose) if machine.is_replaying else None
 
 
 class RunningBody(NamedTuple):

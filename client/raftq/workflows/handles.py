@@ -36,7 +36,7 @@ from raftq.wire.workflows import (
 )
 from raftq.worker.exceptions import Reject
 from raftq.workflows.journal import read_journal
-from raftq.workflows.updates import Signal, signal_of, types_of
+from raftq.workflows.signals.updates import Signal, signal_of, types_of
 
 V = TypeVar("V")
 T = TypeVar("T")

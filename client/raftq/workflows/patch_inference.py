@@ -41,14 +41,14 @@ def replayed(
     try:
         call(machine.replay, entries)
     except CodeChanged:
-        attempts = [frozenset({name}) for name in reversed(machine.declined_patches)]
+        attempts = [frozenset({name}) for name in reversed(machine.patches.declined())]
         for _, patches in zip(range(MAX_ATTEMPTS), attempts, strict=False):
             other = machine.blank(patches)
             try:
                 call(other.replay, machine.entries)
             except CodeChanged:
                 call(other.close)
-                more = [patches | {name} for name in reversed(other.declined_patches)]
+                more = [patches | {name} for name in reversed(other.patches.declined())]
                 attempts += [combination for combination in more if combination not in attempts]
             else:
                 call(machine.close)

@@ -62,7 +62,7 @@ class Cached(NamedTuple):
         machine = self.machine
         journal_bytes = self.bookmark.size_bytes
         values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
-        estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.event_count
+        estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.loop.event_count
         return self.body_bytes + max(journal_bytes, min(estimate, MAX_BYTES // 2))
 
 

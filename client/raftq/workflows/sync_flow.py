@@ -18,7 +18,7 @@ from raftq.wire.durations import Duration
 from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
 from raftq.workflows.loop import OrderedFuture
 from raftq.workflows.machine import WorkflowMachine
-from raftq.workflows.updates import Signal, UpdateRequest
+from raftq.workflows.signals.updates import Signal, UpdateRequest
 from raftq.workflows.values import in_replayable_order
 
 P = ParamSpec("P")

@@ -9,7 +9,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel
 
 import raftq
-from raftq.workflows import postponed_signals
+from raftq.workflows.signals import postponed
 
 
 def signal_with(statuses, **options):
@@ -236,7 +236,7 @@ def test_receive_drops_signals_beyond_limit(app, jobs, monkeypatch):
     async def order(flow) -> None:
         await asyncio.gather(flow.receive(OLD), flow.receive("count", int))
 
-    monkeypatch.setattr(postponed_signals, "MAX_POSTPONED", 1)
+    monkeypatch.setattr(postponed, "MAX_POSTPONED", 1)
     handle = start(jobs, order)
     handle.send(raftq.Signal("count", str), "five")
     jobs.advance("5m")
