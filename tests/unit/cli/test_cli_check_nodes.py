@@ -75,7 +75,9 @@ def test_check_against_rejects_queue_options(option: tuple[str, str]) -> None:
 
 def test_check_asks_a_node_with_a_leader_if_the_first_is_isolated() -> None:
     ran = check(n1=cluster(leader=""), n2=cluster(leader="n2"))
-    assert (ran.code, ran.out) == (1, "WARNING: raftq://n1:71 has no leader and serves no client\n")
+    assert ran.code == 1
+    assert "n1 is running at raftq://n1:71, but has no leader and serves no client" in ran.out
+    assert "check the network between n1 and the other nodes, before you restart" in ran.out
     assert check(n1=cluster(leader="n2"), n2=cluster(leader="")).code == 1
     assert check(n1=cluster(leader=""), n2=cluster(leader="")).code == 2
 

@@ -52,6 +52,20 @@ def test_cluster_shows_the_view_of_a_follower_if_the_leader_does_not_respond() -
     assert "as seen by n2: cluster c1, leader n3" in ran.err
 
 
+def test_cluster_names_a_node_that_is_heard_but_hears_nothing() -> None:
+    members = [
+        member("n1", "follower", unreachable=["n2", "n3", "n4"]),
+        member("n2", "follower", unreachable=["n4"]),
+        member("n3", "leader", unreachable=["n4"]),
+        member("n4", "lost", unreachable=["n1"]),
+    ]
+    ran = show(
+        n1=view("n1", ""), n2=view("n2", "n3"), n3=replace(view("n3", "n3"), members=members)
+    )
+    warnings = [line for line in ran.err.splitlines() if "cannot reach" in line]
+    assert warnings == ["warning: n1 is running, but cannot reach n2, n3"]
+
+
 def test_cluster_does_not_wait_for_a_silent_node_once_the_leader_has_responded() -> None:
     has_ended = Event()
     try:

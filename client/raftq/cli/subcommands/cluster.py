@@ -87,6 +87,11 @@ def _summary(cluster: "ClusterReply", responders: set[str]) -> Iterator[str]:
         yield f"{cluster.node} cannot use the database"
     elif not cluster.leader and unheard:
         yield f"no view from {', '.join(unheard)}, which may know a leader: not in the URL, or no response"
+    # After a partition in one direction, a node's row looks healthy, because the leader still hears from it.
+    running = {member.id for member in cluster.members if member.role != "lost"}
+    for member in cluster.members:
+        if member.id in running and (peers := sorted(running.intersection(member.unreachable))):
+            yield f"warning: {member.id} is running, but cannot reach {', '.join(peers)}"
     if cluster.shards:
         shards = [f"{name} ({queues})" for name, queues in cluster.shards.items()]
         yield f"shard {cluster.shard} of {', '.join(shards)}"
