@@ -24,7 +24,7 @@ from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
 from raftq_cluster.service.checks import paths
-from raftq_cluster.service.checks.names import check_key
+from raftq_cluster.service.checks.names import check_key, check_task_key
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
@@ -63,6 +63,7 @@ class HistoryView:
 
     async def search(self, request: wire.SearchRequest) -> wire.SearchReply:
         """Return a page of records."""
+        check_task_key(request.key or "")
         readable = self._readable_of(request)
         now_ms = self._backend.now_ms()
         name = paths.name_of(request.path)
@@ -125,6 +126,7 @@ class HistoryView:
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
         """Delete records on all nodes. ``id_`` is a new id for this deletion."""
         check_key(key := request.idempotency_key)
+        check_task_key(request.key or "")
         selection = wire.Selection(
             id=request.id, key=request.key, text=request.text, group=request.group
         )

@@ -71,9 +71,9 @@ async def test_search_hides_open_attempts_of_other_teams() -> None:
 
 async def test_delete_has_share_of_small_part_of_store() -> None:
     node = Node()
-    largest = DeleteRequest(queue="/blog/a", key="\x01" * 1_024, text="\x01" * 1_024)
+    largest = DeleteRequest(queue="/blog/a", key="\x01" * 256, text="\x01" * 1_024)
     with pytest.raises(Refusal, match="deletions are in force"):  # noqa: PT012 - one of them is refused
-        for number in range(40):
+        for number in range(64):
             await node.view("blog").delete(largest, f"d{number}")
     assert node.backend.load().memory_bytes < node.service.limits.max_stored_bytes // 32
     await node.view("shop").delete(DeleteRequest(queue="/shop/a", text="ada"), "other")

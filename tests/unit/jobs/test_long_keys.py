@@ -107,3 +107,10 @@ def test_filter_refuses_missing_key(app, jobs, fetch, missing):
     with pytest.raises(raftq.InvalidRequest):
         app.client.delete_history(key=missing)
     assert len(app.client.search_history().records) == 1
+
+
+def test_node_refuses_history_filter_that_no_stored_key_can_match(app, jobs, monkeypatch):
+    monkeypatch.setattr("raftq.wire.jobs.stored_key", str)  # as a client of the HTTP API
+    for call in (app.client.search_history, app.client.delete_history):
+        with pytest.raises(raftq.TooLarge, match="the key has 308 bytes"):
+            call(key=LONG)
