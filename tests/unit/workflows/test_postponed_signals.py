@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 import pytest
 from pydantic import AfterValidator, BaseModel
+from tests.unit.workflows.reported_problems import problems
 
 import raftq
 from raftq.workflows.signals import postponed
@@ -251,12 +252,9 @@ def test_cancel_does_not_wait_for_signal(jobs, order):
 
 
 def test_problems_report_signal_while_it_waits(app, jobs, release, order, caplog):
-    def problems():
-        return [each for each in app.client.problems() if each.kind == "workflows_blocked"]
-
     handle = start(jobs, order)
     jobs.advance("4m")
-    (problem,) = problems()
+    (problem,) = problems(app)
     assert "event" in problem.why
     assert problem.do.startswith("deploy")
     report = handle.read()
@@ -265,7 +263,7 @@ def test_problems_report_signal_while_it_waits(app, jobs, release, order, caplog
     assert caplog.text.count("cannot read the signal event") == 1
     release.signal = NEW
     jobs.advance("5m")
-    assert problems() == []
+    assert problems(app) == []
 
 
 @pytest.mark.parametrize(("signal", "status"), [(OLD, "paid"), (NEW, "refunded")])
@@ -309,3 +307,26 @@ def test_requeue_keeps_signal_waiting_until_deploy(app, jobs, log, release):
     jobs.advance("1m")
     assert log == ["refunded"]
     assert_replays(jobs, handle)
+
+
+@pytest.mark.parametrize("is_resent_early", [False, True])
+def test_postponed_signal_does_not_hide_that_an_earlier_one_was_dropped(
+    app, jobs, log, release, is_resent_early
+):
+    @app.workflow
+    async def account(flow) -> None:
+        while True:
+            await flow.step(log.append, (await flow.receive(release.signal)).status)
+
+    handle = account.enqueue()
+    for _ in range(2 + is_resent_early):
+        handle.send(NEW, REFUNDED)
+        jobs.advance("1m")
+    assert "earlier ones may have been dropped" in problems(app)[0].do
+    release.signal = NEW
+    jobs.advance("10m")
+    assert log == ["refunded"]
+    assert "have dropped" in problems(app)[0].what
+    handle.send(NEW, REFUNDED)
+    jobs.advance()
+    assert problems(app) == []

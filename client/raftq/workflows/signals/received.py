@@ -64,7 +64,7 @@ class Signals:
         # it, but the workflow function has not awaited that task.
         self._recorded_held: dict[str, bool] = {}
         self._dropped_ids: set[str] = set()
-        self.dropped_names: set[str] = set()  # the names whose latest signal was dropped
+        self.dropped_names: set[str] = set()  # dropped, and not sent again since
         self.backlog = SignalBacklog()
         self.postponed = PostponedSignals()
 
@@ -131,9 +131,11 @@ class Signals:
                 self._note_mismatch(signal, reason)
                 self._drop(arrival)
             else:
+                # A postponed signal was sent before the code was repaired, so it does not replace a dropped one.
+                if signal.name not in self.postponed.since_ms:
+                    self.dropped_names.discard(signal.name)
                 self._remove_unread(arrival)
                 self.read[which] = ""
-                self.dropped_names.discard(signal.name)
                 return TakenSignal(signal, which, arrival, value)
         return None
 
