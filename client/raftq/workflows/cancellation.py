@@ -58,6 +58,10 @@ class Cancellation:
             self.deadline = Command(self._commands, Row("timer", "timeout", at_ms))
             self.deadline.add_done_callback(self._on_deadline)
 
+    def timeout_at(self) -> int:
+        """Return the time of the workflow's timeout in ms, or 0. It stays the same when the timer is cancelled."""
+        return 0 if self.deadline is None else self.deadline.row.arguments
+
     def _on_deadline(self, deadline: asyncio.Future[Any]) -> None:
         if not (deadline.cancelled() or self.is_requested):
             self.has_timed_out = True
