@@ -106,6 +106,7 @@ class Command(OrderedFuture):
         # An undo cannot be cancelled, because a later ``compensate`` awaits this same command again.
         if self.row.undoes:
             return False
+        self.is_read = True  # the body has given up the outcome, even if it is already an error
         if not self.done():
             self.must_stop = True
             self.cancelled_at = self._commands.loop.event_count

@@ -52,6 +52,10 @@ class Failures:
         self._raised.append((error, command))
         return error
 
+    def unread(self) -> list[tuple[Command, BaseException]]:
+        """Return the failed steps and children whose errors the body has not asked for, with those errors."""
+        return [(command, error) for error, command in self._raised if not command.is_read]
+
     def is_final(self, command: Command) -> bool:
         """Return whether a command has failed, and the workflow function has begun other work since.
 

@@ -1,6 +1,8 @@
 """A workflow reports the steps and children that it leaves behind when it returns."""
 
 import asyncio
+import logging
+from contextlib import suppress
 
 import pytest
 from tests.unit.workflows.reported_problems import problems
@@ -105,3 +107,158 @@ def test_requeue_retries_a_failing_leftover_step_after_the_timeout(app, jobs, lo
     handle.requeue()
     jobs.advance()
     assert handle.status().state == "finished"
+
+
+def charge(*_: object) -> None:
+    raise raftq.Reject("declined")
+
+
+@pytest.fixture
+def run(app, jobs, caplog):
+    """Return a function that runs a workflow to its end, and returns the log records about unread failures."""
+
+    def run(body):
+        handle = app.workflow(keep="7d")(body).enqueue()
+        jobs.advance("1d")
+        assert handle.status().state == "finished"
+        return [record for record in caplog.records if "never awaited" in record.getMessage()]
+
+    return run
+
+
+@pytest.fixture
+def slow_charge(app):
+    @app.workflow
+    async def slow_charge(flow, _: int = 0) -> None:
+        await flow.sleep("1h")
+        await flow.step(charge)
+
+    return slow_charge
+
+
+async def forgets_step(flow) -> None:
+    flow.step(charge)
+
+
+def forgets_begun_step(flow) -> None:
+    flow.begin.step(charge)
+
+
+async def forgets_step_and_restarts(flow, runs: int = 0) -> None:
+    if not runs:
+        flow.step(charge)
+        flow.restart(1)
+
+
+@pytest.mark.parametrize("body", [forgets_step, forgets_begun_step, forgets_step_and_restarts])
+def test_failure_of_a_step_that_is_never_awaited_is_an_error(run, body):
+    (record,) = run(body)
+    assert record.levelno == logging.ERROR
+    assert "charge, which has failed" in record.getMessage()
+    assert "declined" in record.getMessage()
+
+
+@pytest.mark.parametrize("method", ["child", "enqueue"])
+def test_key_conflict_of_a_call_that_is_never_awaited_is_an_error(run, review, method):
+    review.options(key="one", group="another").enqueue()
+
+    async def body(flow) -> None:
+        getattr(flow, method)(review.options(key="one", group="mine"))
+
+    assert [record.levelno for record in run(body)] == [logging.ERROR]
+
+
+def test_unread_failures_are_logged_once_for_each_name(run, slow_charge):
+    async def body(flow) -> None:
+        flow.child(slow_charge)
+        for number in range(50):
+            flow.step(charge, number)
+
+    steps, child = (record.getMessage() for record in run(body))
+    assert "in 50 calls" in steps
+    assert "slow_charge, which has failed: " in child
+
+
+async def with_wait(flow, loser) -> None:
+    await asyncio.wait([loser, flow.sleep("1m")], return_when=asyncio.FIRST_COMPLETED)
+
+
+async def with_as_completed(flow, loser) -> None:
+    await next(iter(asyncio.as_completed([loser, flow.sleep("1m")])))
+
+
+async def with_shield(_, loser) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(loser), 60)
+
+
+@pytest.mark.parametrize("race", [with_wait, with_as_completed, with_shield])
+def test_failure_of_the_loser_of_a_race_is_only_a_warning(run, caplog, slow_charge, race):
+    async def body(flow) -> None:
+        await race(flow, flow.child(slow_charge))
+
+    levels = [record.levelno for record in run(body)]
+    # Newer versions of asyncio read the error behind a cancelled shield, and report it themselves.
+    levels += [record.levelno for record in caplog.records if "shielded" in record.getMessage()]
+    assert levels == [logging.WARNING]
+
+
+def test_failure_of_the_loser_of_first_is_only_a_warning(run, slow_charge):
+    def body(flow) -> None:
+        flow.first(flow.begin.child(slow_charge), flow.begin.sleep("1m"))
+
+    assert [record.levelno for record in run(body)] == [logging.WARNING]
+
+
+async def returns_exceptions(flow, child) -> None:
+    await asyncio.gather(flow.step(charge), flow.child(child), return_exceptions=True)
+
+
+async def catches_gather(flow, child) -> None:
+    with suppress(raftq.Reject):
+        await asyncio.gather(flow.step(charge), flow.child(child))
+
+
+async def catches_map(flow, child) -> None:
+    with suppress(raftq.Reject):
+        await flow.map(child, [1, 2])
+
+
+async def cancels(flow, child) -> None:
+    failed, running = flow.step(charge), flow.child(child)
+    await flow.sleep("1m")
+    failed.cancel()
+    running.cancel()
+
+
+async def awaits_late(flow, _) -> None:
+    payment = flow.step(charge)
+    await flow.sleep("1m")
+    with suppress(raftq.Reject):
+        await payment
+
+
+async def catches_timeout(flow, _) -> None:
+    with suppress(TimeoutError):
+        await flow.receive("never", timeout="1m")
+
+
+@pytest.mark.parametrize(
+    "handle",
+    [returns_exceptions, catches_gather, catches_map, cancels, awaits_late, catches_timeout],
+)
+def test_failure_that_the_workflow_has_handled_is_not_logged(run, slow_charge, handle):
+    async def body(flow) -> None:
+        await handle(flow, slow_charge)
+
+    assert run(body) == []
+
+
+def test_failure_that_a_sync_workflow_has_caught_is_not_logged(run):
+    def body(flow) -> None:
+        payment = flow.begin.step(charge)
+        flow.sleep("1m")
+        with suppress(raftq.Reject):
+            flow.wait(payment)
+
+    assert run(body) == []
