@@ -212,7 +212,7 @@ class Commands:
 
     def describe_in(self, entry: JournalEntry) -> None:
         entry.cancelled = self.cancelled_timers
-        if sum(row.kind == "timer" for row in entry.commands) > 1:
+        if entry.commands and sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
 
     def note_stored(self, commands: Sequence[Command], entry: JournalEntry) -> None:
@@ -266,10 +266,11 @@ class Commands:
         for number in entry.cancelled:
             if number in self.open and is_optional(self.open[number].row):
                 del self.open[number]
-        for command in self.recordable(is_cancel_held=is_cancel_held) if has_all_timers else ():
-            if is_optional(command.row):
-                # The journal has no timeout for this wait, so drop the one that the current code has added.
-                del self.pending[command]
+        if has_all_timers and self.pending:
+            for command in self.recordable(is_cancel_held=is_cancel_held):
+                if is_optional(command.row):
+                    # The journal has no timeout for this wait, so drop the one that the current code has added.
+                    del self.pending[command]
 
     def _command_for(self, row: Row, describe_state: Callable[[], str]) -> Command:
         command = None if row.kind == "timer" else matching.command_for(row, self.pending)

@@ -49,7 +49,8 @@ class Patches:
 
     def describe_in(self, entry: JournalEntry) -> None:
         entry.patches = self._new_patches
-        entry.retired = [name for name in entry.patches if name in self._retired]
+        if self._retired:
+            entry.retired = [name for name in entry.patches if name in self._retired]
 
     def begin_entry(self) -> None:
         self._new_patches = []

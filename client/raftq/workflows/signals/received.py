@@ -229,18 +229,18 @@ class Signals:
     def preview(self, entry: JournalEntry, index: int) -> None:
         """Learn what an entry has recorded, before the replay begins."""
         self._recorded_signals |= entry.read
-        self.postponed.note_stored(entry.postponed, index)
-        self.replies.note_stored(entry.replies)
+        if entry.postponed:
+            self.postponed.note_stored(entry.postponed, index)
+        if entry.replies:
+            self.replies.note_stored(entry.replies)
         self.receivers.preview(entry)
         self._note_held(entry.held)
 
     def describe_in(self, entry: JournalEntry, *, is_replaying: bool) -> None:
         """Add the metadata about signals to an entry. A replay needs only the fields that it compares."""
         self.receivers.describe_in(entry, is_replaying=is_replaying)
-        entry.read = {
-            which: "update" if which in self.replies.updates else not reason
-            for which, reason in self.read.items()
-        }
+        for which, reason in self.read.items():
+            entry.read[which] = "update" if which in self.replies.updates else not reason
         if not is_replaying:
             dropped = [item for item in self.read.items() if item[1]]
             entry.dropped = dict(dropped[:_MAX_DROPPED])

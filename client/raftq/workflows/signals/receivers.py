@@ -57,8 +57,8 @@ class Receivers:
             self._noted_waiting = entry.waiting
 
     def describe_in(self, entry: JournalEntry, *, is_replaying: bool) -> None:
-        new = (receiver for receiver in self._new if receiver in self.waiting)
-        entry.awaited = [name for receiver in new for name in self.waiting[receiver]]
+        for receiver in self._new:
+            entry.awaited += self.waiting.get(receiver, ())
         if not is_replaying:
             del entry.awaited[_MAX_AWAITED:]
             receiving = self._receiving()
