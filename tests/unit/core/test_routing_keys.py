@@ -1,10 +1,10 @@
 """What the router of shards reads from operations and outcomes."""
 
-from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, target
+from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, settle, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.fencing import misses_tasks
-from raftq_cluster.core.routing_keys import Part, parts_of
+from raftq_cluster.core.routing_keys import Part, names_in, parts_of
 
 
 def test_parts_of_claim_are_its_queues() -> None:
@@ -22,3 +22,10 @@ def test_misses_tasks_tells_missing_task_from_stale_version_in_renewal() -> None
     table.claim_one("/a")
     stale, missing = table.entry(renew(target(inserted)), renew(op.Target("elsewhere", 1)))
     assert (misses_tasks(stale), misses_tasks(missing)) == (False, True)
+
+
+def test_names_in_returns_the_queue_of_a_settled_task() -> None:
+    table = TaskTable()
+    table.enq("mail")
+    row = table.deq("mail")
+    assert names_in(table.do(settle("ack", "mail", row.serial))) == ["mail"]
