@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from raftq.wire.command_line import command_line, options_of
+from raftq.wire.command_line import command_line, options_of, quoted
 
 
 @pytest.mark.parametrize(
@@ -23,3 +23,9 @@ def test_command_line_keeps_names_from_parsing_as_options(names, line):
 
 def test_options_of_quotes_values() -> None:
     assert options_of({"key_prefix": "a b", "since": 5}) == "--key-prefix 'a b' --since 5"
+
+
+def test_quoted_uses_double_quotes_only_where_the_shell_expands_nothing() -> None:
+    assert quoted("""it's "x\"""") == '"it\'s \\"x\\""'
+    assert shlex.split(quoted("it's $HOME")) == ["it's $HOME"]
+    assert not quoted("it's $HOME").startswith('"')

@@ -239,3 +239,11 @@ def test_fork_advice_names_the_workflow_to_fork():
 
 def test_failed_child_refusal_names_the_parent():
     assert failed_child_refusal("a", "b").endswith("raftq requeue b")
+
+
+def test_refusal_reason_names_work_that_began_after_the_failure() -> None:
+    begun = JournalEntry(0, [START], [STEP])
+    failed = JournalEntry(1, [Failed(1, StoredError([], ""))])
+    later = JournalEntry(2, [], [STEP])
+    assert forks.refusal_reason([begun, failed], 1) == forks.NO_STEP_TO_REPEAT
+    assert "begun other work" in forks.refusal_reason([begun, failed, later], 1)

@@ -1,5 +1,7 @@
 """What clients and nodes share about jobs: their queues, their header and their schedules."""
 
+import pytest
+
 from raftq.wire.job_header import (
     InvalidHeader,
     JobHeader,
@@ -8,6 +10,7 @@ from raftq.wire.job_header import (
     only_fields,
     raw_result,
 )
+from raftq.wire.jobs import stored_key
 from raftq.wire.names import queues_of, role_of, work_queue_of
 
 
@@ -37,3 +40,15 @@ def test_argument_jobs_names_none_for_invalid_header():
 
 def test_raw_result_tells_null_from_no_value():
     assert [bytes(raw_result(it).value) for it in (b'{"value":null}', b"{}")] == [b"null", b""]
+
+
+def test_stored_key_keeps_the_beginning_of_a_long_key_and_tells_such_keys_apart() -> None:
+    first, second = (stored_key("crawl/" + "x" * 300 + end) for end in "ab")
+    assert first != second
+    assert first.startswith("crawl/x")
+    assert stored_key(first) == first
+
+
+def test_stored_key_refuses_an_empty_key() -> None:
+    with pytest.raises(ValueError, match="key= is empty"):
+        stored_key("")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.wire.passwords import mask_credentials
+from raftq.wire.passwords import mask_credentials, without_password, without_secret
 
 
 @pytest.mark.parametrize(
@@ -18,3 +18,12 @@ from raftq.wire.passwords import mask_credentials
 )
 def test_mask_credentials_keeps_the_rest_of_the_message(connection_string, message, shown):
     assert mask_credentials(message, connection_string) == shown
+
+
+def test_without_password_keeps_the_rest_of_a_dsn() -> None:
+    assert without_password("postgresql://u:s3cret@db/app") == "postgresql://u:***@db/app"
+    assert without_password("host=db password=s3cret") == "host=db password=***"
+
+
+def test_without_secret_removes_the_token_of_a_url() -> None:
+    assert without_secret("raftq://s3cret@n1:7979") == "raftq://n1:7979"
