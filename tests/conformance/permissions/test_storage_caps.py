@@ -74,7 +74,7 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "triggers": ("trigger_schedule", lambda _: {"queue": "/blog/a", "key": "0"}),
     "locks": ("claim_docs",
         lambda n: {"sets": [{"namespace": "/blog/a", "key": f"{n} {key:250}"} for key in range(45)]}),
-    "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 1_024, "text": "\x01" * 1_024}),
+    "deletions": ("delete_history", lambda _: {"queue": "/blog/a", "key": "\x01" * 256, "text": "\x01" * 1_024}),
 }  # fmt: skip
 # Only where a request takes time to commit are several in flight.
 CASES: Final = [(RAFT, name, True) for name in REQUESTS] + [
