@@ -262,3 +262,26 @@ def test_failure_that_a_sync_workflow_has_caught_is_not_logged(run):
             flow.wait(payment)
 
     assert run(body) == []
+
+
+def test_check_does_not_hold_a_returned_fork_to_the_timeout_of_its_original(app, jobs, log):
+    def send_receipt() -> None:
+        if not log:
+            raise raftq.Snooze("1d")
+
+    @app.workflow(timeout="1h", keep="7d")
+    async def order(flow) -> None:
+        flow.step(send_receipt)
+
+    handle = order.enqueue()
+    jobs.advance("2h")
+    assert problems(app)
+    handle.cancel()
+    jobs.advance()
+    fork = handle.fork(step=2)
+    jobs.advance("10m")
+    assert fork.status().reason.startswith("returned: ")
+    assert problems(app) == []
+    log.append("repaired")
+    jobs.advance("1d")
+    assert fork.status().state == "finished"
