@@ -11,7 +11,6 @@ from msgspec import Raw
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, JobNotFound, NotFound, RaftqError, TooLarge
 from raftq.jobs.definition import InMemory
-from raftq.jobs.serialization.alignment import sort_sets
 from raftq.jobs.serialization.json_types import encode
 from raftq.model.streams import StreamEvent
 from raftq.model.values import encode_payload
@@ -33,9 +32,7 @@ def encode_chunk(chunk: object) -> Raw:
     Raises the errors that ``CurrentJob.emit`` documents.
     """
     try:
-        json = encode(chunk, "the chunk")
-        sort_sets(chunk, json)  # a workflow's replay recognizes its chunks by their digests
-        text = encode_payload(json)
+        text = encode_payload(encode(chunk, "the chunk"))
         # Check the nesting now. Chunks are sent in batches, and a whole batch fails if one chunk is nested too deeply.
         check_nesting(bytes(text), MAX_PAYLOAD_NESTING)
     except (InvalidRequest, MalformedError, TooLarge) as error:

@@ -14,7 +14,7 @@ these three cases, the replay keeps each chunk whose digest is not listed.
 from collections import Counter
 from hashlib import blake2b
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Raw, json
 
@@ -24,16 +24,23 @@ from raftq.worker.streams import MAX_BATCH_BYTES, MAX_BATCH_CHUNKS
 _DIGEST_BYTES: Final = 6
 
 
-def _digest_of(chunk: Raw) -> str:
-    return blake2b(chunk, digest_size=_DIGEST_BYTES).hexdigest()
+class Chunk(NamedTuple):
+    """An emitted value, as JSON."""
+
+    text: Raw  # what the stream gets
+    comparable: Raw  # the same with sorted sets, because their order differs between processes
+
+
+def _digest_of(chunk: Chunk) -> str:
+    return blake2b(chunk.comparable, digest_size=_DIGEST_BYTES).hexdigest()
 
 
 class BodyOutput:
     """The chunks that a workflow's body has emitted, but that are not yet stored in its stream. Oldest first."""
 
     def __init__(self) -> None:
-        self._new: dict[int, Raw] = {}  # the chunks emitted since the last journal entry
-        self._earlier: dict[int, Raw] = {}
+        self._new: dict[int, Chunk] = {}  # the chunks emitted since the last journal entry
+        self._earlier: dict[int, Chunk] = {}
         self._keys = count()
         # The digests of chunks that the journal lists as stored, but that the replayed body has not emitted again yet.
         self._unmatched = Counter[str]()
@@ -41,7 +48,7 @@ class BodyOutput:
     def __len__(self) -> int:
         return len(self._new) + len(self._earlier)
 
-    def add(self, chunk: Raw, replaces: int | None = None) -> int:
+    def add(self, chunk: Chunk, replaces: int | None = None) -> int:
         """Buffer a chunk, and return its key. Drop the chunk with the key ``replaces``, if that is still buffered."""
         if replaces is not None:
             self._new.pop(replaces, None)
@@ -57,13 +64,14 @@ class BodyOutput:
         for chunk in (*self._earlier.values(), *self._new.values()):
             if len(chunks) == MAX_BATCH_CHUNKS or size_bytes >= MAX_BATCH_BYTES:
                 break
-            chunks.append(chunk)
-            size_bytes += len(chunk)
+            chunks.append(chunk.text)
+            size_bytes += len(chunk.text)
         return chunks
 
     def describe_in(self, entry: JournalEntry) -> None:
         """Set ``entry.emitted`` to the digests of the chunks that fit into the entry, and note if any are left over."""
-        entry.emitted = [*map(_digest_of, self.for_entry())]
+        chunks = [*self._earlier.values(), *self._new.values()][: len(self.for_entry())]
+        entry.emitted = [*map(_digest_of, chunks)]
         entry.has_more_output = len(entry.emitted) < len(self)
 
     def note_stored(self, entry: JournalEntry) -> None:
@@ -111,5 +119,5 @@ class MapProgress:
             self._done = self._done + done
             self._failed = self._failed + failed
             counts = {"done": self._done, "failed": self._failed, "total": self._total}
-            chunk = Raw(json.encode({"map": self._name, **counts}))
-            self._key = self._output.add(chunk, replaces=self._key)
+            text = Raw(json.encode({"map": self._name, **counts}))
+            self._key = self._output.add(Chunk(text, text), replaces=self._key)

@@ -49,7 +49,7 @@ from raftq.worker.calls.handlers import is_async_function
 from raftq.worker.outcomes.retry_policy import backoff_of
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
-from raftq.workflows.body_output import MapProgress
+from raftq.workflows.body_output import Chunk, MapProgress
 from raftq.workflows.commands import Command, Decode
 from raftq.workflows.loop import OrderedTask
 from raftq.workflows.machine import Restart, WorkflowMachine
@@ -241,7 +241,8 @@ class BaseFlow:
             ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
         """
         self._check_caller()
-        self._machine.output.add(encode_chunk(chunk))
+        text = encode_chunk(chunk)
+        self._machine.output.add(Chunk(text, values.comparable_chunk(chunk, text)))
 
     def _check_caller(self) -> None:
         if not self._machine.loop.is_running():
@@ -517,41 +518,46 @@ class AsyncFlow(BaseFlow):
         self._check_child_options(function)
         if "key" in options_of(function):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
-        items = values.in_replayable_order(items)
+        items = values.collected(items)
         copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
         output = self._machine.output if emit_progress else None
         progress = MapProgress(output, self._options.name or function.name, len(copies))
+        ordered = {index: copies[index] for index in values.replayable_order(items)}
         return self._map(
-            function, copies, concurrency, progress, return_exceptions=return_exceptions
+            function, ordered, concurrency, progress, return_exceptions=return_exceptions
         )
 
     async def _map(
         self,
         function: JobFunction[..., Any],
-        results: list[Any],
+        results: dict[int, Any],
         concurrency: int,
         progress: MapProgress,
         *,
         return_exceptions: bool,
     ) -> list[Any]:
-        """Run a child for each item. ``results`` initially holds the items, and each is replaced by its result."""
+        """Run a child for each item.
+
+        ``results`` initially holds the items by their positions, in the order in which their children begin. Each item
+        is replaced by its result.
+        """
         self._check_caller()
         concurrency = self._machine.maps.begin(f"{function.queue} {len(results)}", concurrency)
-        remaining = iter(enumerate(results))
+        remaining = enumerate(results.items())
         errors = list[Exception]()
         counts = self._machine.commands.children
         number = counts.begin_map(len(results))
         progress.add()
 
         async def run_children() -> None:
-            for index, item in remaining:
+            for begun, (index, item) in remaining:
                 counts.unstarted -= 1
                 if errors:
                     return
                 try:
                     child = cast(Command, self.child(function, item))
                     child.row.map = number
-                    child.row.items = 0 if index else len(results)
+                    child.row.items = 0 if begun else len(results)
                     results[index] = await child
                     progress.add(done=1)
                 except Exception as error:  # noqa: BLE001 - it is returned or raised below
@@ -567,7 +573,7 @@ class AsyncFlow(BaseFlow):
             counts.end_map(sum(1 for _ in remaining))
         if errors:
             raise errors[0]
-        return results
+        return [results[index] for index in range(len(results))]
 
     async def compensate(self) -> None:
         """Run the ``undo`` of each step and child that has succeeded, newest first. Then the workflow can end normally.

@@ -19,7 +19,7 @@ from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
 from raftq.workflows.loop import OrderedFuture
 from raftq.workflows.machine import WorkflowMachine
 from raftq.workflows.signals.updates import Signal, UpdateRequest
-from raftq.workflows.values import in_replayable_order
+from raftq.workflows.values import collected
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -164,8 +164,8 @@ class Flow(BaseFlow):
     def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
         """Run a child for each item, and return the results in order."""
         # Iterate in the workflow's thread, because a generator may use the flow.
-        listed = in_replayable_order(items)
-        return self._await(lambda flow: flow.map(function, listed, **options))
+        collection = collected(items)
+        return self._await(lambda flow: flow.map(function, collection, **options))
 
     def compensate(self) -> None:
         """Run the ``undo`` of each step and child that has succeeded, newest first, and at most once."""
@@ -269,8 +269,8 @@ class Begin:
         *,
         concurrency: int = MAP_CONCURRENCY,
     ) -> Pending[list[R]]:
-        listed = in_replayable_order(items)
-        return self._begin(lambda flow: flow.map(function, listed, concurrency=concurrency))
+        collection = collected(items)
+        return self._begin(lambda flow: flow.map(function, collection, concurrency=concurrency))
 
     def sleep(self, duration: Duration) -> Pending[None]:
         return self._begin(lambda flow: flow.sleep(duration))

@@ -4,36 +4,69 @@ This is used to adjust the JSON after encoding, and to find the fields that were
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
+
+import msgspec
 
 from raftq.jobs.serialization.hints import hint_of
 from raftq.jobs.serialization.records import MAX_CLASSES_CACHED, SCALARS, accepted_keys, is_model
 
+_ARRAYS: Final = (list, tuple, deque, set, frozenset)
 
-def sort_sets(value: Any, json: Any, *, if_unsure: bool = False) -> None:
+
+def sort_sets(
+    value: Any, json: Any, key: Callable[[Any], Any] = msgspec.json.encode
+) -> list[list[Any]]:
     """Sort, in place, each list in ``json`` that encodes a set in ``value``. ``json`` is the encoding of ``value``.
 
     The order of a set differs between processes. But a retried signal, or a call that a workflow replays, must have the
     same JSON as the first one.
 
-    In the JSON of a model with a custom serializer, any list may encode a set. With ``if_unsure``, sort all those
-    lists. The JSON can then be compared, but no longer decoded.
+    Returns:
+        The lists that may encode a set or not, because a custom serializer has made or moved them; the innermost first.
     """
+    paired = set()
     for part, encoded in _aligned(value, json):
-        if isinstance(part, set | frozenset) and isinstance(encoded, list):
-            encoded.sort(key=ascii)
-        elif if_unsure and type(part) not in (list, dict) and hint_of(type(part)).may_hide_sets:
-            _sort_lists(encoded)
+        if isinstance(encoded, list) and isinstance(part, _ARRAYS):
+            paired.add(id(encoded))
+            if isinstance(part, set | frozenset):
+                encoded.sort(key=key)
+    return [each for each in _lists_in(json) if id(each) not in paired]
 
 
-def _sort_lists(json: Any) -> None:
-    if isinstance(json, list | dict):
+def _lists_in(json: Any) -> Iterator[list[Any]]:
+    if isinstance(json, list | tuple | dict):
         for item in json.values() if isinstance(json, dict) else json:
-            _sort_lists(item)
+            if type(item) not in SCALARS:
+                yield from _lists_in(item)
     if isinstance(json, list):
-        json.sort(key=ascii)
+        yield json
+
+
+def sets_in(value: Any) -> list[Any]:
+    """Return all sets in a value. This is several times as fast as a walk that pairs the value with its JSON."""
+    sets, parts, seen = [], [value], set()
+    for part in parts:
+        cls: Any = type(part)
+        # A field that is not encoded may refer back to its record.
+        if cls in SCALARS or (id_ := id(part)) in seen:
+            continue
+        seen.add(id_)
+        if cls is dict:
+            parts += part.values()
+        elif isinstance(part, _ARRAYS):
+            parts += part
+            if cls is not list and isinstance(part, set | frozenset):
+                sets.append(part)
+        elif is_model(cls):  # reading a deprecated field as an attribute would issue a warning
+            parts += (*vars(part).values(), part.__pydantic_extra__)
+        elif keys := _keys_of(cls):
+            parts += [getattr(part, name, None) for name, _ in keys]
+        elif isinstance(part, Mapping):
+            parts += part.values()
+    return sets
 
 
 def drop_nulls(value: Any, json: Any, keys: Mapping[Any, list[str]]) -> None:
@@ -108,14 +141,15 @@ def _aligned(value: Any, json: Any, skipped: tuple[type, ...] = ()) -> Iterator[
 def _parts_of(value: Any, json: Any) -> Iterable[tuple[Any, Any]]:
     """Pair each direct item or field of a value with its JSON. Skip parts that a custom serializer has rearranged."""
     cls: Any = type(value)
+    # Copy the items of a container, because another thread may change one that a workflow's step has captured.
     if not isinstance(json, dict):
-        is_aligned = isinstance(value, list | tuple | deque | set | frozenset)
-        return zip(value, json, strict=True) if is_aligned and len(value) == len(json) else ()
+        items = [*value] if isinstance(value, _ARRAYS) else []
+        return zip(items, json, strict=True) if len(items) == len(json) else ()
     if isinstance(value, Mapping):
         # Use ``dict.values`` to get the order that the encoder uses. An ``OrderedDict`` iterates in another order after
         # ``move_to_end``.
-        items = dict.values(value) if isinstance(value, dict) else value.values()
-        return zip(items, json.values(), strict=True) if len(value) == len(json) else ()
+        items = [*(dict.values(value) if isinstance(value, dict) else value.values())]
+        return zip(items, json.values(), strict=True) if len(items) == len(json) else ()
     extras = getattr(value, "__pydantic_extra__", None) or {}
     return [
         *(
