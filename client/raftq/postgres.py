@@ -160,12 +160,13 @@ def _execute(conn: Any, call: "_FunctionCall") -> Any:
     if _is_from_package(conn, "django") and hasattr(conn, "ensure_connection"):
         conn.ensure_connection()
         conn = conn.connection
-    if _is_from_package(conn, "sqlalchemy") and hasattr(conn, "begin_nested"):
-        return _insert_with_sqlalchemy(conn, call)
-    if hasattr(conn, "fetchval") and not hasattr(conn, "acquire"):
+    if _is_from_package(conn, "sqlalchemy"):
+        if hasattr(conn, "begin_nested"):
+            return _insert_with_sqlalchemy(conn, call)
+    elif hasattr(conn, "fetchval") and not hasattr(conn, "acquire"):
         return _insert_with_asyncpg(conn, call)
-    if _is_from_package(conn, "psycopg", "psycopg2") and hasattr(conn, "cursor"):
-        return _insert_with_psycopg(conn, call)
+    elif (cursor := _tuple_cursor(conn)) is not None:
+        return _insert_with_psycopg(cursor, call)
     raise TypeError(
         f"raftq needs a PostgreSQL connection, not {conn.__class__.__module__}.{conn.__class__.__name__}:"
         " pass the connection or session of your transaction, from psycopg, asyncpg, SQLAlchemy or Django"
@@ -189,9 +190,9 @@ class _FunctionCall(NamedTuple):
         return f"SELECT {self.function}({', '.join(named)})"
 
 
-def _is_from_package(conn: Any, *packages: str) -> bool:
+def _is_from_package(conn: Any, package: str) -> bool:
     # Read ``__class__`` instead of ``type(conn)``, because tracers such as Datadog's wrap connections in proxies.
-    return any(cls.__module__.partition(".")[0] in packages for cls in conn.__class__.__mro__)
+    return any(cls.__module__.partition(".")[0] == package for cls in conn.__class__.__mro__)
 
 
 def _insert_with_asyncpg(conn: Any, call: _FunctionCall) -> Any:
@@ -214,8 +215,7 @@ def _insert_with_sqlalchemy(conn: Any, call: _FunctionCall) -> Any:
     return conn.scalar(text(call.sql(placeholders)), call.arguments)
 
 
-def _insert_with_psycopg(conn: Any, call: _FunctionCall) -> Any:
-    cursor = _tuple_cursor(conn)
+def _insert_with_psycopg(cursor: Any, call: _FunctionCall) -> Any:
     is_raw = any(cls.__name__.endswith("RawCursor") for cls in cursor.__class__.__mro__)
     placeholders = call.numbered_placeholders() if is_raw else dict.fromkeys(call.arguments, "%s")
     placeholders["value"] += f"::{call.value_type}"
@@ -229,16 +229,22 @@ def _insert_with_psycopg(conn: Any, call: _FunctionCall) -> Any:
 
 
 def _tuple_cursor(conn: Any) -> Any:
-    """Open a cursor that returns tuples, whatever row factory the connection has."""
+    """Open a cursor that returns tuples, whatever row factory the connection has. Return None for another driver."""
+    if not hasattr(conn, "cursor"):
+        return None
     if _is_from_package(conn, "psycopg2"):
         from psycopg2.extensions import (  # type: ignore[import-untyped]  # noqa: PLC0415 - optional dependency
             cursor,
         )
 
         return conn.cursor(cursor_factory=cursor)
-    from psycopg.rows import tuple_row  # noqa: PLC0415 - optional dependency
+    # Try it, whatever its class: pools such as DBUtils' hand out their own wrappers of psycopg's connections.
+    try:
+        from psycopg.rows import tuple_row  # noqa: PLC0415 - optional dependency
 
-    return conn.cursor(row_factory=tuple_row)
+        return conn.cursor(row_factory=tuple_row)
+    except (ImportError, TypeError):
+        return None
 
 
 async def _fetch_id_async(cursor: Any, result: Any) -> Any:
