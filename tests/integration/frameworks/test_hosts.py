@@ -265,6 +265,38 @@ client.close()
     run(WRAPPING_TASK_FACTORY + program)
 
 
+def test_close_after_keyboard_interrupt_releases_what_the_claim_got(run, node, queue) -> None:
+    program = """
+from concurrent.futures import Future
+from raftq.client.sync_client import bridge_of
+client, producer, closing = raftq.Client(), raftq.Client(), threading.Event()
+async def running_loop(_):
+    return asyncio.get_running_loop()
+loop = bridge_of(client).run(running_loop)
+client.time()
+def interrupt(_):
+    Future.result = result
+    bridge_of(client).run(lambda it: it.time())  # the loop sends the claim first
+    is_blocked = threading.Event()
+    loop.call_soon_threadsafe(lambda: (is_blocked.set(), closing.wait()))
+    is_blocked.wait()
+    producer.put(QUEUE)
+    while not producer.tasks(QUEUE)[0].claims:
+        pass
+    raise KeyboardInterrupt
+result, Future.result = Future.result, interrupt
+try:
+    client.claim(QUEUE, wait="30s", lease="1h")
+except KeyboardInterrupt:
+    join = threading.Thread.join
+    threading.Thread.join = lambda *args: (closing.set(), join(*args))
+    client.close()
+"""
+    run(program)
+    with raftq.Client(node.text_url) as client:
+        assert client.claim(queue)
+
+
 @pytest.mark.parametrize("before", ["", "import raftq.workflows.loop"])
 def test_workflow_finishes_after_asyncio_classes_are_rebound(run, before) -> None:
     program = f"""
