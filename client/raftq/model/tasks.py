@@ -5,7 +5,7 @@ To save bytes, the response to a change leaves out what the client already knows
 :func:`complete_reply` puts that back, so that callers always get complete tasks.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeVar, get_args, get_type_hints
 
@@ -386,9 +386,6 @@ class Modification:
     """Several changes that are applied atomically.
 
     A worker's handler can return it. The fields are the arguments of ``AsyncClient.modify``.
-
-    Raises:
-        MisuseError: a field is not a list of the right type.
     """
 
     inserts: Sequence[Insert] = ()
@@ -405,35 +402,22 @@ class Modification:
     doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
     doc_leases: Sequence[documents.DocLease] = ()
 
-    def __post_init__(self) -> None:
-        for name in _PART_TYPES:
-            if (parts := getattr(self, name)) != ():
-                object.__setattr__(self, name, checked_parts(name, parts))
 
-
-# The types that each field of a Modification may contain.
-_PART_TYPES: Final[dict[str, tuple[type, ...]]] = {
-    name: get_args(part) or (part,)
-    for name, hint in get_type_hints(Modification).items()
-    for part in get_args(hint)
-}
-
-
-def checked_parts(name: str, parts: Iterable[T]) -> Sequence[T]:
-    """Return the list ``name`` of a modification as a sequence. Raise MisuseError if it has a wrong type."""
-    if not isinstance(parts, (list, tuple)):
+def check_part_types(**lists: object) -> None:
+    """Raise MisuseError if one of the lists of a modification has another type than :class:`Modification` declares."""
+    hints = get_type_hints(Modification)
+    for name, parts in lists.items():
+        (hint,) = get_args(hints[name])
+        types = get_args(hint) or (hint,)
         if not isinstance(parts, Iterable):
-            raise _wrong_part(name, f"it is a {type(parts).__name__}")
-        parts = list(parts)
-    types = _PART_TYPES[name]
-    for part in parts:
-        if not isinstance(part, types):
-            raise _wrong_part(name, f"it contains a {type(part).__name__}")
-    return parts
+            raise _wrong_part(name, types, f"it is a {type(parts).__name__}")
+        for part in parts if isinstance(parts, Collection) else ():  # do not consume a generator
+            if not isinstance(part, types):
+                raise _wrong_part(name, types, f"it contains a {type(part).__name__}")
 
 
-def _wrong_part(name: str, found: str) -> MisuseError:
-    expected = " or ".join(type_.__name__ for type_ in _PART_TYPES[name])
+def _wrong_part(name: str, types: Iterable[type], found: str) -> MisuseError:
+    expected = " or ".join(type_.__name__ for type_ in types)
     source = " (from task.change)" if name == "changes" else ""
     return MisuseError(f"{name} must be a list of {expected}{source}, but {found}")
 

@@ -1,6 +1,9 @@
 """An argument of the wrong type in ``modify`` or ``claim`` raises an error that names the right type."""
 
+from collections import deque
 from dataclasses import fields
+from enum import Enum
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,14 +17,17 @@ MISTAKES = [
     ({"deletes": ["t1"]}, "deletes must be a list of Task or Target or Delete, but it contains"),
     ({"changes": [TASK]}, r"changes must be a list of Change \(from task.change\), but it"),
     ({"deletes": TASK}, "deletes must be a list of .*, but it is a Task"),
-    *(({field.name: [7]}, f"{field.name} must be a list of") for field in fields(Modification)),
+    ({"deletes": None}, "deletes must be a list of .*, but it is a NoneType"),
+    *(
+        ({field.name: [7]}, f"{field.name} must be a list of")
+        for field in fields(Modification)
+        if field.name != "doc_leases"  # these are sent as they are, and the node checks them
+    ),
 ]
 
 
 @pytest.mark.parametrize(("parts", "message"), MISTAKES)
-def test_modify_and_modification_name_the_right_type(parts: dict[str, Any], message: str) -> None:
-    with pytest.raises(MisuseError, match=message):
-        Modification(**parts)
+def test_modify_names_the_right_type(parts: dict[str, Any], message: str) -> None:
     with MemoryQueue().client() as client, pytest.raises(MisuseError, match=message):
         client.modify(**parts)
 
@@ -29,6 +35,37 @@ def test_modify_and_modification_name_the_right_type(parts: dict[str, Any], mess
 def test_modify_accepts_a_generator() -> None:
     with MemoryQueue().client() as client:
         assert len(client.modify(inserts=(Insert("q", n) for n in range(2))).inserted) == 2
+
+
+def test_modify_accepts_any_object_with_id_and_version() -> None:
+    with MemoryQueue().client() as client:
+        task = client.put("q")
+        row: Any = SimpleNamespace(id=task.id, version=task.version)
+        client.modify(depends=[row])
+        client.modify(deletes=[row])
+        assert not client.tasks("q")
+
+
+def test_modify_passes_on_the_error_of_a_generator_and_applies_nothing() -> None:
+    values: Any = ["a", None]
+    with MemoryQueue().client() as client:
+        with pytest.raises(AttributeError, match="upper"):
+            client.modify(inserts=(Insert("q", value.upper()) for value in values))
+        assert not client.tasks("q")
+
+
+def test_modification_keeps_a_sequence_that_is_filled_later() -> None:
+    inserts = deque[Insert]()
+    modification = Modification(inserts=inserts)
+    inserts.append(Insert("q", 1))
+    assert len(modification.inserts) == 1
+
+
+def test_claim_accepts_the_queue_that_put_accepts() -> None:
+    queue: Any = Enum("Queue", {"MAIL": "mail"})["MAIL"]
+    with MemoryQueue().client() as client:
+        client.put(queue)
+        assert [task.queue for task in client.claim(queue)] == ["mail"]
 
 
 def test_claim_refuses_a_list_of_queues() -> None:
