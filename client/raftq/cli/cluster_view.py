@@ -23,6 +23,8 @@ _LOST_MS: Final = 5_000  # a PostgreSQL node writes a heartbeat every second
 def fetch_views(invocation: Invocation) -> list[ClusterReply]:
     """Return the leader's view alone, or else all views that arrive in time, those with a leader first.
 
+    With shards, return only views of the first responding node's shard, on which the other commands act, too.
+
     Raises:
         RaftqError: no node has answered.
     """
@@ -31,11 +33,12 @@ def fetch_views(invocation: Invocation) -> list[ClusterReply]:
     answers = [threads.submit(_ask, node) for node in nodes]
     for future in as_completed(answers):
         answer = future.result()
-        if isinstance(answer, ClusterReply) and answer.leader == answer.node:
+        if isinstance(answer, ClusterReply) and answer.leader == answer.node and not answer.shards:
             return [answer]
     results = [future.result() for future in answers]
     if views := [result for result in results if isinstance(result, ClusterReply)]:
-        return sorted(views, key=lambda view: not view.leader)
+        in_shard = [view for view in views if view.shard == views[0].shard]
+        return sorted(in_shard, key=lambda view: (view.leader != view.node, not view.leader))
     errors = [result for result in results if isinstance(result, RaftqError)]
     for error in errors:
         if not isinstance(error, ConnectionLost):

@@ -75,6 +75,18 @@ def test_cluster_does_not_wait_for_a_silent_node_once_the_leader_has_responded()
     assert "as seen by n2" in ran.err
 
 
+@pytest.mark.parametrize(("leader", "code"), [("n3", 0), ("", 5)])
+def test_cluster_shows_the_shard_of_the_first_node(leader: str, code: int) -> None:
+    def in_shard(shard: str, reply: ClusterReply) -> ClusterReply:
+        return replace(reply, shard=shard, shards={"main": "*", "mail": "mail"})
+
+    n1, n3 = in_shard("main", view("n1", leader)), in_shard("main", view("n3", leader))
+    ran = show(n1=n1, n2=in_shard("mail", view("n2", "n2")), n3=n3)
+    assert ran.code == code
+    assert "shard main of" in ran.err
+    assert f"as seen by {leader or 'n1'}" in ran.err
+
+
 def test_cluster_without_leader_names_the_nodes_that_may_have_one() -> None:
     nodes = Nodes(n1=ConnectionLost("timed out"), n2=view("n2", ""), n3=view("n3", ""))
     ran = invoke(nodes, "cluster", "--url", URL, "-o", "table")
