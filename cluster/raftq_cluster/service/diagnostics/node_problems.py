@@ -254,7 +254,10 @@ def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
         # Give no advice here, because the separate ``no_leader`` problem says what to do.
         return ""
     replace = command_line("raftq cluster replace", member.id, "HOST:PORT")
-    return f"see the log of {member.id} and start it again, or replace it: {replace}"
+    return (
+        f"if {member.id} is running, check the network;"
+        f" otherwise see the log of {member.id} and start it again, or replace it: {replace}"
+    )
 
 
 def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
