@@ -68,7 +68,9 @@ def test_claim_accepts_the_queue_that_put_accepts() -> None:
         assert [task.queue for task in client.claim(queue)] == ["mail"]
 
 
-def test_claim_refuses_a_list_of_queues() -> None:
-    queues: Any = ["q"]
+@pytest.mark.parametrize(
+    "queues", [["q"], {"q": 1}.keys(), iter(["q"])], ids=["list", "keys", "iterator"]
+)
+def test_claim_refuses_several_queues_in_one_argument(queues: Any) -> None:
     with MemoryQueue().client() as client, pytest.raises(MisuseError, match=r"claim\(\*queues\)"):
         client.claim(queues)
