@@ -265,8 +265,7 @@ class _Pod(Thread):
         words = ["ip", "netns", "exec", network, "bwrap", "--clearenv", "--proc", "/proc"]
         words += ["--dev", "/dev", "--tmpfs", "/tmp"]
         words += [word for name in _LINKS for word in ("--symlink", f"usr/{name}", f"/{name}")]
-        for path in dict.fromkeys(("/usr", "/etc", sys.base_prefix, str(REPOSITORY))):
-            words += _mount(path, path)
+        words += _mount("/usr", "/usr") + _mount("/etc", "/etc")
         words += ["--ro-bind", str(self._machines.hosts), "/etc/hosts"]
         volumes = {volume["name"]: volume for volume in self._spec["volumes"]}
         for mount in container["volumeMounts"]:
@@ -274,6 +273,9 @@ class _Pod(Thread):
             source /= mount.get("subPathExpr", "").replace("$(RAFTQ_NODE_ID)", self.name)
             kind = "--ro-bind" if mount.get("readOnly") else "--bind"
             words += _mount(str(source), mount["mountPath"], kind)
+        # Mount Python and the checkout last, because the pod's volume at /tmp would hide them if they are below it.
+        for path in (sys.base_prefix, str(REPOSITORY)):
+            words += _mount(path, path)
         words += ["--remount-ro", "/"]
         for name, value in self._environment(container).items():
             words += ["--setenv", name, value]
