@@ -67,7 +67,6 @@ class Machines:
                 self._provide(claim)
             for pod in ask("GET", "/api/v1/pods")["items"]:
                 self._follow(pod["metadata"], pod)
-            self.fewest = min(self.fewest, self.running)
 
     def stop(self) -> None:
         """End all containers."""
@@ -193,6 +192,7 @@ class _Pod(Thread):
         if self._initialize(network):
             self._run_node(network)
         self.address = ""
+        self._machines.fewest = min(self._machines.fewest, self._machines.running)
         _ip("netns", "delete", network)
 
     def _initialize(self, network: str) -> bool:
