@@ -74,6 +74,13 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
+@pytest.mark.parametrize("seed", [152_006, 152_009], ids=["slow disks", "long backlog"])
+def test_simulate_accepts_slow_but_steady_progress(seed: int) -> None:
+    assert simulate(Options(seed, 3, 60.0)).violations == []
+
+
+@pytest.mark.slow
 def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
     """After a backlog of tasks is drained, the leader must take a new snapshot for a follower whose disk is full.
 
