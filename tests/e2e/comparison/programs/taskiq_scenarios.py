@@ -9,10 +9,9 @@ from typing import Any
 
 import harness
 from harness import IS_RAFTQ, LEASE_S, PATIENCE_S, URL, note, noted, wait_until
+from raftq.adapters.taskiq import RaftqBroker, RaftqResultBackend
 from taskiq import AsyncBroker, SimpleRetryMiddleware, TaskiqMiddleware
 from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
-
-from raftq.adapters.taskiq import RaftqBroker, RaftqResultBackend
 
 
 class Hooks(TaskiqMiddleware):
