@@ -10,7 +10,6 @@ import sys
 from typing import Final
 
 import atheris
-import structlog
 
 from tests.fuzz.corpus import target
 
@@ -22,7 +21,6 @@ def main() -> None:
     """Fuzz the target until libFuzzer exits."""
     name, *flags = sys.argv[1:]
     logging.lastResort = None  # malformed input makes nodes log a lot
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     with atheris.instrument_imports(include=["raftq", "raftq_cluster"]):
         module = target(name)
     launcher = os.environ.get(LAUNCHER_VARIABLE, name)

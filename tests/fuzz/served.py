@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 from typing import Any
 
-import structlog
 from aiohttp import web
 
 from raftq_cluster import dialects
@@ -121,12 +120,10 @@ def no_errors_logged() -> Iterator[None]:
     logger = logging.getLogger()
     logger.addHandler(error_log)
     try:
-        with structlog.testing.capture_logs() as events:
-            yield
+        yield
     finally:
         logger.removeHandler(error_log)
-    errors = [str(event) for event in events if event["log_level"] in ("error", "critical")]
-    assert not error_log.messages + errors, error_log.messages + errors
+    assert not error_log.messages, error_log.messages
 
 
 @asynccontextmanager

@@ -1,10 +1,8 @@
 """Replay the corpus, with a small deterministic search around it. ``scripts/fuzz`` searches for longer."""
 
 import logging
-from collections.abc import Iterator
 
 import pytest
-import structlog
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,11 +21,9 @@ EXAMPLES = 100
 
 
 @pytest.fixture(autouse=True)
-def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Log nothing: malformed input makes nodes log a lot."""
+def _quiet(caplog: pytest.LogCaptureFixture) -> None:
+    """Log only errors: malformed input makes nodes log a lot."""
     caplog.set_level(logging.ERROR)
-    with structlog.testing.capture_logs():
-        yield
 
 
 @st.composite

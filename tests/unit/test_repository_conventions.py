@@ -1,6 +1,7 @@
 """Conventions that no linter checks: sizes, names, who may import what, what lies where."""
 
 import ast
+import logging
 import os
 import re
 import subprocess
@@ -215,6 +216,24 @@ def test_docstrings_reference_only_existing_names() -> None:
 
 def test_class_docstrings_list_only_existing_arguments() -> None:
     assert [f"{path}: {name}" for path in modules() for name in facts(path).untaken] == []
+
+
+def extra_keys(path: Path) -> Iterator[object]:
+    """The literal keys of each ``extra={...}`` in a module."""
+    text = (ROOT / path).read_text(encoding="utf-8")
+    for node in ast.walk(ast.parse(text)) if "extra={" in text else ():
+        if isinstance(node, ast.keyword) and node.arg == "extra":
+            keys = getattr(node.value, "keys", ())
+            yield from (key.value for key in keys if isinstance(key, ast.Constant))
+
+
+def test_log_calls_use_no_reserved_keys() -> None:
+    """``logging`` raises ``KeyError`` for these. Ruff's G101 does not recognize a logger that is named ``_log``."""
+    reserved = {"message", "asctime", *vars(logging.makeLogRecord({}))}
+    product = [path for path in modules() if path.parts[0] in {"client", "cluster"}]
+    used = [(str(path), key) for path in product for key in extra_keys(path)]
+    assert used
+    assert [(path, key) for path, key in used if key in reserved] == []
 
 
 def test_module_names_of_tests_are_unique() -> None:

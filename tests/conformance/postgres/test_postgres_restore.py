@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-import structlog
 from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.server import shared_server
@@ -37,7 +36,7 @@ async def own(database: Database) -> AsyncIterator[Database]:
 
 
 @pytest.mark.parametrize("listens", [True, False])
-async def test_nodes_wait_until_a_restore_has_finished(own, listens, monkeypatch):
+async def test_nodes_wait_until_a_restore_has_finished(own, listens, monkeypatch, caplog):
     monkeypatch.setattr(primary, "RESTORE_RETRY_S", 0.01)
     server, own = shared_server(), own._replace(listens=listens)
     restore = ("pg_restore", "--exit-on-error", "--dbname", own.dsn, "dump")
@@ -53,9 +52,9 @@ async def test_nodes_wait_until_a_restore_has_finished(own, listens, monkeypatch
         assert (await running.do(claim("/a"))).code in {"unavailable", "outcome_unknown"}
         await until(lambda: UNFINISHED in running.backend.status().outage)
         new = postgres_backend(own)
-        with structlog.testing.capture_logs() as logged:
-            starting = asyncio.ensure_future(new.start())
-            await until(lambda: starting.done() or "waiting for the database" in str(logged))
+        caplog.clear()
+        starting = asyncio.ensure_future(new.start())
+        await until(lambda: starting.done() or "waiting for the database" in caplog.messages)
         assert not starting.done()
         assert await person.fetchval(f"SELECT count(*) FROM {own.schema}.log") == entries
 

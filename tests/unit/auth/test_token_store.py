@@ -1,13 +1,9 @@
 """The tokens file: validation and reloading."""
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import structlog
-from structlog.testing import capture_logs
 
 from raftq.wire.tokens import MAX_GRANTS, digest_of, entry_text, new_secret
 from raftq_cluster.auth.store import MAX_FILE_BYTES, TokensError, TokenStore
@@ -16,13 +12,6 @@ from raftq_cluster.core import permissions
 
 SECRET = "rq_first"
 OTHER = "rq_second"
-
-
-@pytest.fixture
-def logs() -> Iterator[Any]:
-    structlog.reset_defaults()
-    with capture_logs() as lines:
-        yield lines
 
 
 def tokens_file(path: Path, *entries: str, mode: int = 0o600) -> Path:
@@ -70,7 +59,7 @@ def test_token_store_allows_two_secrets_per_name(tmp_path: Path) -> None:
     assert store.identify(OTHER) is not None
 
 
-def test_refresh_loads_changed_file(tmp_path: Path, logs: Any) -> None:
+def test_refresh_loads_changed_file(tmp_path: Path) -> None:
     store = TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"])))
     before = store.generation
     tokens_file(tmp_path, entry_text("b", digest_of(OTHER), ["read:*"]))
@@ -80,7 +69,7 @@ def test_refresh_loads_changed_file(tmp_path: Path, logs: Any) -> None:
     assert store.generation != before
 
 
-def test_refresh_skips_unchanged_file(tmp_path: Path, logs: Any) -> None:
+def test_refresh_skips_unchanged_file(tmp_path: Path) -> None:
     store = TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"])))
     before = store.generation
     store.refresh()
@@ -89,7 +78,7 @@ def test_refresh_skips_unchanged_file(tmp_path: Path, logs: Any) -> None:
 
 @pytest.mark.parametrize("broken", ["[[token]", "[[token]]\nname = 'x'\n", None])
 def test_refresh_keeps_tokens_and_logs_once_for_broken_or_missing_file(
-    tmp_path: Path, logs: Any, broken: str | None
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, broken: str | None
 ) -> None:
     file = tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"]))
     store = TokenStore(file)
@@ -100,24 +89,24 @@ def test_refresh_keeps_tokens_and_logs_once_for_broken_or_missing_file(
     store.refresh()
     store.refresh()
     assert store.identify(SECRET) is not None
-    assert [line["log_level"] for line in logs] == ["error"]
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
 
 
 @pytest.mark.parametrize(("mode", "warnings"), [(0o600, 0), (0o640, 1), (0o604, 1)])
 def test_token_store_warns_about_file_readable_by_others(
-    tmp_path: Path, logs: Any, mode: int, warnings: int
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int, warnings: int
 ) -> None:
     TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"]), mode=mode))
-    assert len([line for line in logs if line["log_level"] == "warning"]) == warnings
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * warnings
 
 
 def test_token_store_allows_group_read_on_file_of_other_user(
-    tmp_path: Path, logs: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     for mode, warnings in ((0o440, 0), (0o444, 1)):
         TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"]), mode=mode))
-        assert len(logs) == warnings
+        assert len(caplog.records) == warnings
 
 
 DIGEST = digest_of(SECRET)

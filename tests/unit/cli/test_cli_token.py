@@ -5,7 +5,6 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from structlog.testing import capture_logs
 from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
@@ -34,8 +33,7 @@ def test_token_new_creates_owner_only_file_and_appends(tmp_path):
     file = tmp_path / "tokens.toml"
     secrets = [new(name, "--grant", "all:*", "--file", str(file)).out.strip() for name in "ab"]
     assert file.stat().st_mode & 0o777 == 0o600
-    with capture_logs():
-        store = TokenStore(file)
+    store = TokenStore(file)
     assert [store.identify(secret)[1].name for secret in secrets] == ["a", "b"]
     assert [path.name for path in tmp_path.iterdir()] == ["tokens.toml"]
 

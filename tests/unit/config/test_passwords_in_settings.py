@@ -8,7 +8,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
-from structlog.testing import capture_logs
 from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, InvalidRequest
@@ -105,7 +104,7 @@ def test_raftqd_hides_password_of_dsn_that_the_shell_has_split():
 
 
 @pytest.mark.asyncio
-async def test_policy_agent_sends_password_but_does_not_report_it():
+async def test_policy_agent_sends_password_but_does_not_report_it(caplog):
     received = []
 
     async def fail(request):
@@ -114,13 +113,13 @@ async def test_policy_agent_sends_password_but_does_not_report_it():
 
     async with RawTestServer(fail) as proxy:
         agent = PolicyAgent(f"http://u:s3cret%2F@127.0.0.1:{proxy.port}")
-        with capture_logs() as logs:
-            await agent.allows(Principal("ada", ()), "", [])
+        await agent.allows(Principal("ada", ()), "", [])
         await agent.close()
     [warning] = agent.warnings()
     assert received == ["Basic dTpzM2NyZXQv"]
     assert "http://127.0.0.1" in warning
-    assert PASSWORD not in f"{warning} {logs}"
+    [record] = caplog.records
+    assert PASSWORD not in f"{warning} {vars(record)}"
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

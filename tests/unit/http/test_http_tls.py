@@ -1,6 +1,7 @@
 """TLS on the client ports: handshakes, plaintext clients, floods and certificate reloading."""
 
 import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Iterator
@@ -9,7 +10,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 from tests.support.in_process import http_node, text_node
 
 from raftq.cli.certificates import CertificateAuthority, Pair
@@ -87,17 +87,21 @@ def test_tls_accepts_version_1_2_and_later(
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
-def test_tls_rejects_older_version(runner: asyncio.Runner, certified: Certified) -> None:
+def test_tls_rejects_older_version(
+    runner: asyncio.Runner, certified: Certified, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+
     async def scenario() -> None:
         client = certified.trusting()
         client.minimum_version = ssl.TLSVersion.TLSv1
         client.maximum_version = ssl.TLSVersion.TLSv1_1
         client.set_ciphers("ALL:@SECLEVEL=0")
         async with text_node.serving(tls=context_of(certified.files())) as node:
-            with capture_logs() as lines, pytest.raises((ssl.SSLError, ConnectionError)):
+            with pytest.raises((ssl.SSLError, ConnectionError)):
                 await ask(node, client)
             assert await ask(node, certified.trusting()) == PONG
-        assert [line["client"] for line in lines] == ["127.0.0.1"]
+        assert [vars(record)["client"] for record in caplog.records] == ["127.0.0.1"]
 
     runner.run(scenario())
 

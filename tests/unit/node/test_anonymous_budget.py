@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 from h2.connection import H2Connection
-from structlog.testing import capture_logs
 from tests.support.auth.tokens import Tokens
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.http_node import request
@@ -179,7 +178,9 @@ def test_gate_passes_on_end_of_stream_after_the_requests(
 
 
 @pytest.mark.asyncio
-async def test_gate_forgets_connection_that_is_reset_while_it_waits() -> None:
+async def test_gate_forgets_connection_that_is_reset_while_it_waits(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Seen with uvloop 0.24: after a reset, ``resume_reading`` raises although ``is_closing`` returns False."""
     transport, protocol = Mock(), Mock()
     transport.get_extra_info.return_value = None
@@ -188,10 +189,9 @@ async def test_gate_forgets_connection_that_is_reset_while_it_waits() -> None:
     gate = Gate(AnonymousBudget(), protocol)
     gate.connection_made(transport)
     gate.buffer_updated(1)
-    with capture_logs() as logs:
-        await asyncio.sleep(0)
+    await asyncio.sleep(0)
     assert transport.resume_reading.called
-    assert not logs
+    assert not caplog.records
     assert not protocol.data_received.called
 
 

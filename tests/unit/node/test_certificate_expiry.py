@@ -8,7 +8,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
-from structlog.testing import capture_logs
 
 from raftq.cli import certificates
 from raftq_cluster.observability.certificate_expiry import CertificateExpiry
@@ -21,24 +20,25 @@ def write(folder: Path, days: int) -> Path:
     return authority.issue_node_cert("n1", ["127.0.0.1"], days).cert
 
 
-def test_certificate_expiry_logs_upcoming_expiry_once(tmp_path: Path) -> None:
+def test_certificate_expiry_logs_upcoming_expiry_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = write(tmp_path, 100)
     now_s = [dt.datetime.now(dt.UTC).timestamp()]
     expiry = CertificateExpiry([path, path, tmp_path / "missing"], now_s=lambda: now_s[0])
     assert list(expiry.warnings()) == []
     assert expiry.seconds_left()[str(path)] == pytest.approx(100 * DAY_S, abs=DAY_S)
     now_s[0] += 85 * DAY_S
-    with capture_logs() as lines:
-        expiry.refresh()
-        expiry.refresh(always=True)
-    assert len(lines) == 1
+    expiry.refresh()
+    expiry.refresh(always=True)
+    assert caplog.messages == ["certificate expires soon"]
     (sentence,) = expiry.warnings()
     assert sentence.startswith("the certificate n1.pem expires in ")
     now_s[0] += 25 * DAY_S
-    with capture_logs() as lines:
-        expiry.refresh()
-        expiry.refresh()
-    assert [line["event"] for line in lines] == ["certificate has expired"]
+    caplog.clear()
+    expiry.refresh()
+    expiry.refresh()
+    assert caplog.messages == ["certificate has expired"]
     assert list(expiry.warnings()) == ["the certificate n1.pem has expired"]
 
 
@@ -75,12 +75,13 @@ def test_certificate_expiry_warns_at_last_fifth_of_short_lifetime(
     assert bool(list(CertificateExpiry([path], now_s=lambda: now_s).warnings())) == is_told
 
 
-def test_certificate_expiry_logs_unknown_for_file_that_cannot_be_parsed(tmp_path: Path) -> None:
+def test_certificate_expiry_logs_unknown_for_file_that_cannot_be_parsed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tmp_path / "n1.pem"
     path.write_text("no certificate")
-    with capture_logs() as lines:
-        CertificateExpiry([path])
-    assert [line["event"] for line in lines] == ["the expiry of a certificate is unknown"]
+    CertificateExpiry([path])
+    assert caplog.messages == ["the expiry of a certificate is unknown"]
 
 
 @pytest.mark.parametrize("signer", ["old", "new"])

@@ -5,9 +5,11 @@ import json
 import logging
 
 import pytest
-import structlog
 
+from raftq_cluster.node import NodeInfo
 from raftq_cluster.observability import logs
+
+_log = logging.getLogger(__name__)
 
 
 class Terminal(io.StringIO):
@@ -22,13 +24,12 @@ def _logging_as_before():
     yield
     root.handlers[:], logging.raiseExceptions = before[0], before[2]
     root.setLevel(before[1])
-    structlog.reset_defaults()
 
 
 def test_logs_are_json_lines_on_pipe():
     out = io.StringIO()
     logs.configure("info", stream=out)
-    structlog.get_logger().info("node ready", http="127.0.0.1:1", tasks=3)
+    _log.info("node ready", extra={"http": "127.0.0.1:1", "tasks": 3})
     record = json.loads(out.getvalue())
     assert record.pop("ts").endswith("Z")
     assert record == {
@@ -39,7 +40,7 @@ def test_logs_are_json_lines_on_pipe():
 def test_logs_are_key_value_with_time_first_on_terminal():
     out = Terminal()
     logs.configure("info", stream=out)
-    structlog.get_logger().info("node ready", tasks=3)
+    _log.info("node ready", extra={"tasks": 3})
     assert out.getvalue().startswith("ts=")
     assert out.getvalue().endswith(' level=info event="node ready" tasks=3\n')
 
@@ -47,7 +48,7 @@ def test_logs_are_key_value_with_time_first_on_terminal():
 def test_logs_prefer_explicit_format_to_terminal_detection():
     out = Terminal()
     logs.configure("info", "json", out)
-    structlog.get_logger().info("x")
+    _log.info("x")
     assert json.loads(out.getvalue())["event"] == "x"
 
 
@@ -63,15 +64,24 @@ def test_logs_format_library_records_alike():
 def test_logs_escape_untrusted_text(fmt):
     out = io.StringIO()
     logs.configure("info", fmt, out)
-    structlog.get_logger().info("refused", claimant="a\n\x1b[2J\x9b\u202e")
+    _log.info("refused", extra={"claimant": "a\n\x1b[2J\x9b\u202e"})
+    assert "claimant" in out.getvalue()
     assert out.getvalue().removesuffix("\n").isprintable()
+
+
+def test_logs_accept_every_field_of_node_info():
+    """``logging`` raises ``KeyError`` for a key such as ``name``. No other check sees these computed keys."""
+    out = io.StringIO()
+    logs.configure("info", stream=out)
+    fields = dict.fromkeys(NodeInfo._fields, "x")
+    _log.info("node ready", extra=fields)
+    assert fields.items() <= json.loads(out.getvalue()).items()
 
 
 def test_logs_drop_records_below_level():
     out = io.StringIO()
     logs.configure("warning", stream=out)
-    structlog.get_logger().info("x")
-    logging.getLogger("some.library").info("x")
+    _log.info("x")
     assert out.getvalue() == ""
 
 
@@ -81,7 +91,7 @@ def test_logs_keep_exception_on_one_line():
     try:
         int("bad")
     except ValueError:
-        structlog.get_logger().exception("failed")
+        _log.exception("failed")
     assert out.getvalue().count("\n") == 1
     assert "ValueError: invalid literal" in out.getvalue()
 
@@ -90,4 +100,4 @@ def test_logs_tolerate_closed_stream():
     out = io.StringIO()
     logs.configure("info", stream=out)
     out.close()
-    structlog.get_logger().info("x")
+    _log.info("x")
