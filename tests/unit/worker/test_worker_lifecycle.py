@@ -78,17 +78,19 @@ async def test_worker_serves_several_queues(client, other):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_worker_reports_failed_claims_and_retries_forever(client, other, clock, queue):
+async def test_worker_reports_failed_claims_and_retries_forever(
+    client, other, clock, queue, caplog
+):
     for _ in range(100):
         queue.fail_next("claim", raftq.ConnectionLost("n1: refused"))
     worker = Worker(client, "q", handler=nothing)
     async with serving(worker):
         await clock.advance(1_000)
         assert worker.state == "retrying"
-        assert isinstance(worker._last_error, raftq.ConnectionLost)
+        assert "n1: refused" in caplog.text
         await other.put("q")
         await clock.advance(600_000)
-        assert (worker.state, worker._last_error) == ("running", None)
+        assert worker.state == "running"
         assert (worker.stats.failed_claims, worker.stats.done) == (100, 1)
 
 

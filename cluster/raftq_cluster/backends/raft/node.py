@@ -588,11 +588,17 @@ class RaftNode:
     def load(self) -> Load:
         """Return how much memory and disk the state takes, and how much disk is left."""
         machine = self.applier.machine
-        file_bytes = self._files.store.inventory.total_bytes
-        disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
-        limits = self._disk_space.room(), self._others_max_memory
-        rest = machine.overhead_bytes(), machine.rules, machine.seq
-        return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits, *rest)
+        return Load(
+            *machine.usage(),
+            disk_free_bytes=self.disk_left_bytes,
+            stored_bytes=machine.stored_bytes,
+            value_file_bytes=self._files.store.inventory.total_bytes,
+            disk_room=self._disk_space.room(),
+            max_memory=self._others_max_memory,
+            overhead_bytes=machine.overhead_bytes(),
+            log_format=machine.rules,
+            seq=machine.seq,
+        )
 
     def _check_other_members(self) -> None:
         """Record the other voters' lowest memory limit, and help followers with a full disk to catch up."""
