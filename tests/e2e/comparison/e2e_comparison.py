@@ -67,25 +67,9 @@ def django_end(value: object, status: str = "SUCCESSFUL") -> list[object]:
     return [value, 1, 1, "READY/READY", "RUNNING/RUNNING", f"{status}/{status}"]
 
 
-def taskiq_end(value: str, runs: int, errors: int) -> list[object]:
-    return [value, {"pre_execute": runs, "post_save": 1} | ({"on_error": errors} if errors else {})]
-
-
 CASES = [
     *[case for pool in ("prefork", "threads", "gevent", "solo") for case in celery_cases(pool)],
     Case("celery order solo h0 h9 h5", "h0 h5 h9", "h9 h5 h0", "the highest priority runs first"),
-    Case(
-        "taskiq outcomes",
-        {
-            "works": taskiq_end("'works'", 1, 0),
-            "fails": taskiq_end("LookupError('there is none')", 1, 1),
-            "fails_thrice": taskiq_end("LookupError('there is none')", 3, 3),
-        },
-    ),
-    Case("taskiq order", "abcdefgh"),
-    Case("taskiq blocking", ONCE_EACH),
-    Case("CRASHES taskiq crash when_saved", {"crashes": 2, "after": 1}),
-    Case("CRASHES taskiq crash when_received", {"crashes": 1, "after": 1}),
     Case(
         "django outcomes",
         {

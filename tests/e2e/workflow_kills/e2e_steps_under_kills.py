@@ -31,8 +31,8 @@ from raftq.client.async_client import calls_of
 pytestmark = [pytest.mark.slow]
 
 EXAMPLES: Final = REPOSITORY / "docs" / "examples"
-PROGRAMS: Final = ("saga", "prices", "agent")
-PREFIXES: Final = ("stepping", "saga", "prices", "agents")
+PROGRAMS: Final = ("saga", "prices")
+PREFIXES: Final = ("stepping", "saga", "prices")
 JOBS: Final = 12
 ROWS: Final = 10_000
 KILL_AT: Final = (1, 3_500, 4_500, 8_000)  # imported rows
@@ -167,7 +167,6 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
         shipped, refused, cancelled = (
             saga["place"](saga["Order"](number, 250_000, "Ada")) for number in range(3)
         )
-        answer = examples["agent"]["answer"].enqueue("Where?")
         total = examples["prices"]["load_all"].enqueue()
         flows = [stepping.enqueue(number) for number in range(JOBS)]
         for earlier, rows in enumerate(KILL_AT):
@@ -178,9 +177,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
             if not earlier % 2:
                 nodes.kill(earlier)
         with working(tmp_path, nodes):
-            signals = [
-                (each, "approval", each is not refused) for each in (shipped, refused, answer)
-            ]
+            signals = [(each, "approval", each is not refused) for each in (shipped, refused)]
             for handle, name, value in [*signals, *((each, "last", "yes") for each in flows)]:
                 assert handle.send(name, value, id="click")
                 handle.send(name, "again", id="click")
@@ -190,7 +187,6 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
             assert steps_of(shipped) == ["reserve 0", "charge 250000", "ship to Ada"]
             assert steps_of(refused) == ["reserve 1", *undone]
             assert steps_of(cancelled) == ["reserve 2", *undone]
-            assert answer.result(timeout=WAIT_S).strip() == examples["agent"]["DEMO_ANSWER"]
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
     assert {result[-1] for result in results.values()} == {"yes"}

@@ -10,7 +10,7 @@ from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from tests.support.client.raftq_command import Opened, invoke
 
-from raftq import App, AsyncClient, InvalidRequest
+from raftq import AsyncClient, InvalidRequest
 from raftq.testing import MemoryQueue
 from raftq.transport.credentials import Credentials, secret_of
 from raftq.wire.passwords import without_secret
@@ -153,18 +153,12 @@ def test_without_secret_removes_malformed_token(token):
 @pytest.mark.parametrize(
     ("command", "scheme"),
     [
-        ("celery URL", "redis"),
-        ("celery URL --dry-run", "amqp"),
-        ("celery redis://h --results URL", "redis"),
-        ("celery amqp://h --management URL --dry-run", "http"),
-        ("rq URL shop", "redis"),
         ("taskmaster URL", "postgresql"),
         ("perfectqueue URL jobs", "mysql"),
     ],
 )
 @pytest.mark.usefixtures("no_dns")
-def test_import_does_not_quote_malformed_source(command, scheme, monkeypatch):
-    monkeypatch.setattr("raftq.cli.user_code.load_apps", lambda _modules: [App("shop")])
+def test_import_does_not_quote_malformed_source(command, scheme):
     passwords = ["s3cret%", "s3cret#x", "s3cret x", "[s3cret]", "x@S3CRET/x", "x@s3%63ret/x"]
     urls = [f"SCHEME://u:{password}@h" for password in passwords]
     others = ["SCHEME+driver://u:s3cret@h", "SCHEME://h?password=x&s3cret"]
@@ -186,7 +180,6 @@ def test_import_does_not_quote_malformed_source(command, scheme, monkeypatch):
         ("taskmaster URL", "psycopg.connect", "service=x"),
         ("taskmaster URL", "psycopg.connect", "postgresql://h/d?user=me@corp.com"),
         ("perfectqueue URL jobs", "pymysql.connect", "mysql://me@srv:pw@h/db"),
-        ("celery URL", "redis.Redis.from_url", "redis://:p@ss%@h/0"),
     ],
 )
 def test_import_leaves_syntax_of_source_to_driver(command, driver, source, monkeypatch):
@@ -196,17 +189,10 @@ def test_import_leaves_syntax_of_source_to_driver(command, driver, source, monke
 
 @pytest.mark.usefixtures("no_dns")
 def test_import_names_unreachable_host():
-    assert "old:6379" in run_import("celery URL", "redis://u:s3cret@old:6379/0").err
+    assert "'old'" in run_import("perfectqueue URL jobs", "mysql://u:s3cret@old/db").err
 
 
 def test_import_hides_password_of_source_that_the_shell_has_split():
     ran = run_import("taskmaster URL password=s3cret", "host=h")
     assert PASSWORD not in ran.err
     assert "quotes" in ran.err
-
-
-def test_import_celery_refuses_password_in_management_url():
-    arguments = ["celery", "amqp://h", "--management", "http://u:s3cret@h"]
-    ran = invoke(Opened(MemoryQueue()), "import", *arguments)
-    assert PASSWORD not in ran.err
-    assert "credentials of BROKER_URL" in ran.err
