@@ -172,7 +172,7 @@ class Subcommand(click.Command):
 
 
 class BranchingSubcommand(Subcommand):
-    """A subcommand that also has subcommands, such as ``import FILE`` and ``import celery``.
+    """A subcommand that also has subcommands, such as ``import FILE`` and ``import taskmaster``.
 
     The first argument says which.
     """

@@ -8,7 +8,6 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -32,7 +31,7 @@ from uuid import UUID
 import msgspec
 
 from raftq.errors import MisuseError
-from raftq.jobs.config import DEFAULT_POOL, JobConfig, exceptions_of, refuse_options
+from raftq.jobs.config import DEFAULT_POOL, exceptions_of, refuse_options
 from raftq.jobs.definition import options_of, spec_of
 from raftq.jobs.functions import JobFunction, prepare
 from raftq.jobs.handles import ref_of
@@ -735,16 +734,6 @@ class AsyncFlow(BaseFlow):
         return machine.commands.placeholder(purpose) if machine.is_replaying else None
 
 
-class RunningBody(NamedTuple):
-    """The parts of a running workflow that adapters for other libraries need."""
-
-    flow: AsyncFlow
-    machine: WorkflowMachine
-    config: JobConfig
-
-
-running_body: Final = ContextVar[RunningBody | None]("raftq_body", default=None)
-"""The running ``async def`` workflow, for use by adapters for other libraries. None outside the workflow function."""
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 

@@ -43,9 +43,9 @@ from raftq.adapters.celery.messages import (
 from raftq.adapters.celery.messages import Message as Payload
 from raftq.adapters.celery.ordering import Ordering, Rank
 from raftq.adapters.celery.queue_expiry import ARGUMENTS, QueueExpiry, expiry_ms_of
+from raftq.adapters.celery.queue_order import configure_priority_order
 from raftq.adapters.celery.queues import count_ready, count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
-from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.client.sync_client import Client, bridge_of
 from raftq.errors import MisuseError, PermissionDenied, RaftqError

@@ -12,9 +12,9 @@ from concurrent.futures import Future
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from raftq.adapters.celery.deliveries import Deliveries
 from raftq.adapters.celery.messages import Message, is_expired, message_of
 from raftq.adapters.celery.ordering import Rank
-from raftq.adapters.deliveries import Deliveries
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError
 from raftq.model.tasks import Task

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
-from raftq.adapters.names import quoted
+from raftq.adapters.celery.names import quoted
 from raftq.client.sync_client import Client
 from raftq.transport.api import DefaultTimeout
 from raftq.wire.durations import Duration

@@ -1,6 +1,5 @@
 """Convert kombu's messages to values of tasks and back. Pure."""
 
-import json
 import re
 import time
 from datetime import datetime
@@ -10,7 +9,7 @@ from kombu.exceptions import DecodeError
 from kombu.utils import json as kombu_json
 from msgspec import Raw, Struct, UnsetType, ValidationError, convert
 
-from raftq.adapters.names import function_header
+from raftq.adapters.celery.names import function_header
 from raftq.model.tasks import Insert, Task
 from raftq.wire.durations import Duration
 
@@ -109,17 +108,6 @@ def check_celery_task(headers: dict[str, Any], body: Any) -> None:
         convert((args, kwargs, links), tuple[list[Any], dict[str, Any], _Links | None])
     except (ValidationError, TypeError, ValueError) as error:
         raise DecodeError(f"this is not a Celery task: {error}") from error
-
-
-def is_celery_task(headers: dict[str, Any], body: str | bytes) -> bool:
-    """Return whether an undecoded message is a task, and not for example a reply to ``celery inspect``."""
-    if "task" in headers:
-        return True
-    try:
-        document = json.loads(body)  # protocol 1
-    except ValueError:
-        return False
-    return isinstance(document, dict) and "task" in document
 
 
 def is_expired(task: Task, message: Message) -> bool:

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from kombu.utils.functional import LRUCache
 
+from raftq.adapters.celery.expiring_docs import ExpiringDocs
 from raftq.adapters.celery.layout import Location
-from raftq.adapters.expiring_docs import ExpiringDocs
-from raftq.adapters.names import doc_id
+from raftq.adapters.celery.names import doc_id
 from raftq.client.async_client import AsyncClient
 from raftq.errors import PermissionDenied
 from raftq.wire.names import MAX_LEASE_MS

@@ -21,10 +21,10 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import LRUCache
 
 from raftq.adapters.celery.chords import Chords
+from raftq.adapters.celery.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.celery.layout import TIMEOUT_S, parse_location, shared_client, warn_ignored
-from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
-from raftq.adapters.names import doc_id
-from raftq.adapters.stored_exceptions import without_unknown_classes
+from raftq.adapters.celery.names import doc_id
+from raftq.adapters.celery.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
 from raftq.errors import OutcomeUnknown, TooLarge

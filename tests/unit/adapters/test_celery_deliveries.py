@@ -1,4 +1,4 @@
-"""Tasks in the hands of another library: held until it says how they ended, and settled once."""
+"""Tasks in the hands of Celery: held until it says how they ended, and settled once."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -8,7 +8,7 @@ import pytest_asyncio
 
 import raftq
 from raftq import AsyncClient
-from raftq.adapters.deliveries import Deliveries
+from raftq.adapters.celery.deliveries import Deliveries
 from raftq.testing import ManualClock, MemoryQueue
 
 LEASE_MS = 6_000
@@ -76,13 +76,6 @@ async def test_deliveries_close_releases_held_tasks(client, cluster):
     deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     await deliveries.close()
     assert len(await client.claim("q")) == 1
-
-
-async def test_deliveries_retry_counts_last_attempt(deliveries, client):
-    await client.put("q")
-    deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", max_attempts=1)
-    await deliveries.wait_settled()
-    assert [task.attempt for task in await client.tasks("q/err")] == [1]
 
 
 @pytest.mark.parametrize("is_acknowledged", [False, True])

@@ -1,11 +1,11 @@
-"""Hold claimed tasks for another task library, and renew their leases until the library settles them.
+"""Hold claimed tasks for Celery, and renew their leases until it settles them.
 
 As in AMQP, each delivery (one claim of a task) has a tag, and is settled by deleting, releasing or dead-lettering its
-task. This module is independent of any particular library, and runs in the client's event loop.
+task. This module runs in the client's event loop.
 
-The application's code can block that loop at any moment: an ``async def`` task of Taskiq, or any task under gevent. So
-a thread renews the leases meanwhile, also those of tasks whose settlement has not been sent yet. It cannot know the
-tasks of a claim whose response is still unread, so :meth:`Deliveries.hold_claimed` checks that these are still held.
+Under gevent, the application's tasks can block that loop at any moment. So a thread renews the leases meanwhile, also
+those of tasks whose settlement has not been sent yet. It cannot know the tasks of a claim whose response is still
+unread, so :meth:`Deliveries.hold_claimed` checks that these are still held.
 """
 
 import asyncio
@@ -16,8 +16,7 @@ from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError
-from raftq.model.tasks import Change, Modification, Target, Task, next_attempt
-from raftq.transport.backoff import Backoff
+from raftq.model.tasks import Change, Modification, Target, Task
 from raftq.wire.durations import Duration
 from raftq.wire.names import dead_letter_queue
 from raftq.worker.leases.blocked_loop import FallbackRenewer
@@ -25,7 +24,6 @@ from raftq.worker.leases.leases import Lease, LeaseRenewer
 from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
 
-RETRY_BACKOFF: Final = Backoff(1.0, 600.0)
 # How long close() waits for pending settlements; after that, the leases just expire.
 CLOSE_TIMEOUT_S: Final = 5.0
 _BLOCKED_ADVICE: Final = (
@@ -85,9 +83,6 @@ class Deliveries:
         lease.is_commit_repeatable = True
         return tag
 
-    def __contains__(self, tag: str) -> bool:
-        return tag in self._held
-
     def finish(self, tag: str) -> None:
         """Delete the task in the background. Idempotent."""
         self._settle(tag, None)
@@ -112,22 +107,6 @@ class Deliveries:
         self._settle(
             tag, lambda task: task.change(queue=dead_letter_queue(task.queue), delay=0, err=err)
         )
-
-    def retry(self, tag: str, err: str, max_attempts: int) -> None:
-        """Count a failed attempt and release the task with a backoff.
-
-        At ``max_attempts`` (1 or more), dead-letter it instead.
-        """
-
-        def change(task: Task) -> Change:
-            attempt = next_attempt(task)
-            if attempt >= max_attempts:
-                return task.change(
-                    queue=dead_letter_queue(task.queue), delay=0, attempt=attempt, err=err
-                )
-            return task.change(delay=RETRY_BACKOFF.delay_s(task.attempt), attempt=attempt, err=err)
-
-        self._settle(tag, change)
 
     async def wait_settled(self, tags: Iterable[str] | None = None) -> None:
         """Wait for the pending settlements of these deliveries, or of all. They continue if the caller is cancelled."""

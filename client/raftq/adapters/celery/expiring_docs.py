@@ -13,7 +13,7 @@ from raftq.client.async_client import AsyncClient, calls_of
 from raftq.client.calls import read_in_halves
 from raftq.errors import DependencyError
 from raftq.model.docs import Doc, DocInsert
-from raftq.model.tasks import Insert, Modified
+from raftq.model.tasks import Modified
 from raftq.wire.docs import DocsRequest
 
 CLAIMANT: Final = "expiring-docs"
@@ -80,16 +80,14 @@ class ExpiringDocs:
         client: AsyncClient,
         id_: str,
         change: Callable[[Any], Any],
-        inserts: Sequence[Insert] = (),
         *,
         to_keep: Callable[[Any], Any] | None = None,
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
         ``change`` may be called with None before anything is read, and is called again after each conflict. As
-        soon as it returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically
-        with the value. They must have no ids, because a conflict of theirs would be retried forever. If you
-        repeat the call after an unknown outcome, ``change`` and ``inserts`` may be applied twice.
+        soon as it returns None, the call ends and writes nothing. If you repeat the call after an unknown outcome,
+        ``change`` may be applied twice.
 
         Unless it is None, ``to_keep(old)`` is kept for :meth:`replaced`. It must be small.
         """
@@ -108,9 +106,7 @@ class ExpiringDocs:
                 if to_keep and doc.version % KEPT_REPLACED == 0:
                     await self._delete_replaced(client, id_, doc.version - KEPT_REPLACED)
                 changes = [doc.change(value=value, lease=self.lifetime_ms / 1_000)]
-            request = client.modify(
-                claimant=CLAIMANT, inserts=inserts, doc_inserts=new, doc_changes=changes
-            )
+            request = client.modify(claimant=CLAIMANT, doc_inserts=new, doc_changes=changes)
             if await _succeeds(request):
                 return
             doc = await self._doc(client, id_)

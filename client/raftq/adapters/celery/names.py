@@ -1,4 +1,4 @@
-"""Turn the arbitrary strings of other libraries into valid names and doc ids."""
+"""Turn Celery's arbitrary strings into valid names and doc ids."""
 
 import hashlib
 from typing import Final
