@@ -1,6 +1,7 @@
 """Write the README's speed table, and the tables and the chart of the manual, from ``docs/benchmarks.json``.
 
-That file has the medians of one run, by ``"quantity: system"``. The text around the tables is written by hand.
+That file has the medians of one run, by ``"quantity: system"``, and names its interpreter. The text around the tables
+is written by hand, except for the line about the interpreter.
 """
 
 import json
@@ -22,17 +23,7 @@ class Workload(NamedTuple):
 
 
 DEFAULTS: Final = Workload("1 KB, defaults", "jobs of 1 KB, default settings")
-SLOTS: Final = Workload("1 KB, 16 slots", "jobs of 1 KB, 16 slots")
-ENQUEUES: Final = Workload("enqueue one at a time, with await", "enqueues one at a time")
 PREFETCH: Final = Workload("3 nodes, 8 workers that hold 32", "8 workers, prefetch 32")
-PICKUP: Final = Workload(
-    "3 nodes, pickup latency, same node", "pickup latency, worker on the leader", " ms"
-)
-WORKFLOWS: Final = Workload("ten steps, 50 at a time", "workflows of ten steps, 50 at a time")
-MODELS: Final = Workload(
-    "ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"
-)
-CALLS: Final = Workload("Celery, delay().get()", "`delay().get()`")
 POSTGRES: Final = Workload("PostgreSQL", "tasks of 64 bytes, 32 producers")
 # The labels of the figures that have no other system to compare with.
 FIVE_NODES: Final = "http, 35 connections, batches of 1, 5 nodes"
@@ -49,7 +40,7 @@ SECTIONS: Final = {
             Workload("3 nodes, 8 workers that hold 1", "8 workers, prefetch 1"),
             Workload("3 nodes, 64 workers that hold 1", "64 workers, prefetch 1"),
             PREFETCH,
-            PICKUP,
+            Workload("3 nodes, pickup latency, same node", "pickup latency, worker on the leader", " ms"),
             Workload("3 nodes, pickup latency, another node", "pickup latency, worker on a follower", " ms"),
         ),
     ),
@@ -58,7 +49,7 @@ SECTIONS: Final = {
         ("Celery", "Dramatiq", "Taskiq"),
         (
             DEFAULTS,
-            SLOTS,
+            Workload("1 KB, 16 slots", "jobs of 1 KB, 16 slots"),
             Workload("2 worker processes", "empty jobs, two tuned processes"),
             Workload("enqueue one", "latency of an enqueue", " ms"),
         ),
@@ -70,7 +61,7 @@ SECTIONS: Final = {
             Workload("1 TypeScript worker with 64 slots", "TypeScript jobs, one worker process"),
             Workload("enqueue from 32 concurrent callers", "enqueues from 32 concurrent callers"),
             Workload("enqueue in batches", "enqueues in batches of 1,000"),
-            ENQUEUES,
+            Workload("enqueue one at a time, with await", "enqueues one at a time"),
             Workload("from enqueue to start", "latency from enqueue to start", " ms"),
         ),
     ),
@@ -78,8 +69,8 @@ SECTIONS: Final = {
         ("DBOS", "Restate"),
         (
             Workload("ten steps, one at a time", "workflows of ten steps, one at a time"),
-            WORKFLOWS,
-            MODELS,
+            Workload("ten steps, 50 at a time", "workflows of ten steps, 50 at a time"),
+            Workload("ten steps with a model of 10 KB, 50 at a time", "the same, with a model of 10 KB"),
             Workload("an update", "latency of an update", " ms"),
             Workload("a fan-out of 1,000", "a fan-out to 1,000 children", " ms"),
         ),
@@ -89,23 +80,15 @@ SECTIONS: Final = {
         (
             Workload("Celery, 2 worker processes", "tasks, two worker processes"),
             Workload("Celery, delay()", "`delay()`"),
-            CALLS,
+            Workload("Celery, delay().get()", "`delay().get()`"),
             Workload("Celery, group().get()", "`group().get()`, tasks in groups of 20"),
         ),
     ),
 }  # fmt: skip
 README_ROWS: Final = (
-    ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes, insert to delete; three nodes, 8 workers, prefetch 32")),
-    ("RabbitMQ", PICKUP._replace(label="latency from insert to delivery; three nodes, one worker on the leader")),
+    ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes; three nodes over the text protocol, prefetch 32")),
     ("PgQueuer", POSTGRES._replace(label="tasks on PostgreSQL; 32 producers; raftq has one node and a minimal client")),
-    ("Celery", SLOTS._replace(
-        label="jobs of 1 KB with kept results; `--concurrency 16`: raftq has threads, Celery processes"
-    )),
-    ("Celery", DEFAULTS._replace(label="the same with defaults: raftq has 1 slot, Celery 2 processes")),
-    ("Redis", CALLS._replace(label="an unchanged Celery application: `delay().get()`; one caller, 2 worker processes")),
-    ("blitzq", ENQUEUES._replace(label="enqueues of empty jobs; one async caller")),
-    ("DBOS", WORKFLOWS._replace(label="workflows of ten empty steps; 50 at a time in one process")),
-    ("Restate", MODELS._replace(label="the same workflows, passing a pydantic model of 10 KB")),
+    ("Celery", DEFAULTS._replace(label="jobs of 1 KB, results kept, defaults: raftq has 1 slot, Celery 2 processes")),
 )  # fmt: skip
 CHART_STYLE: Final = """\
 svg { --paper: #ffffff; --ink: #1f2328; --grid: #d8dee4; }
@@ -169,6 +152,14 @@ def _with_table(page: str, heading: str, rows: Sequence[Sequence[str]]) -> str:
     return page
 
 
+def _with_interpreter(page: str, python: str) -> str:
+    """Replace the rest of the line that names the interpreter."""
+    page, count = re.subn(r"(?<=\n\*\*Interpreter:\*\* ).*", f"{python}.", page)
+    if count != 1:
+        raise SystemExit("there is no line that begins with **Interpreter:**")
+    return page
+
+
 def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
     """Yield the lines of an SVG with a bar for each ratio, on a logarithmic scale."""
     powers = [math.log2(row.ratio()) for rows in sections.values() for row in rows]
@@ -203,14 +194,15 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
 
 def pages() -> dict[str, str]:
     """Return the new text of each file, by its path in the repository."""
-    medians = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
+    run = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
+    medians = run["medians"]
     sections = {
         heading: _rows(
             medians, [(system, workload) for system in systems for workload in workloads]
         )
         for heading, (systems, workloads) in SECTIONS.items()
     }
-    manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
+    manual = _with_interpreter((ROOT / "docs/benchmarks.md").read_text("utf-8"), run["python"])
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
     over_http = {key: [label, f"{_rounded(medians[key])}/s"] for key, label in OVER_HTTP.items()}
@@ -221,7 +213,7 @@ def pages() -> dict[str, str]:
     label = f"raftq's worst result: {worst.workload.label}"
     chosen.append(worst._replace(workload=worst.workload._replace(label=label)))
     brief = [row.cells()[:2] + row.cells()[3:] for row in chosen]
-    brief.insert(2, ["(none)", *over_http[FIVE_NODES]])  # after the rows for three nodes
+    brief.insert(1, ["(none)", *over_http[FIVE_NODES]])  # after the row for three nodes
     readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)
     chart = "\n".join(_chart(sections))
     return {"README.md": readme, "docs/benchmarks.md": manual, "docs/images/benchmarks.svg": chart}

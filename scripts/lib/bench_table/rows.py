@@ -1,7 +1,10 @@
 """Combine the runs of each benchmark figure into a row, and print the rows or compare them with a baseline."""
 
 import json
+import platform
 import statistics
+import sys
+import sysconfig
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,15 +93,35 @@ def table(rows: Iterable[Row]) -> str:
     )
 
 
+class Baseline(msgspec.Struct):
+    """The file of ``--save``: the interpreter of a run, and its medians by name."""
+
+    python: str
+    medians: dict[str, float]
+
+
+def python_build(configure_arguments: str, prefix: str) -> str:
+    """Say whether an interpreter has profile-guided optimization, given its ``CONFIG_ARGS`` and ``sys.base_prefix``."""
+    if "--enable-optimizations" in configure_arguments:
+        return "built with `--enable-optimizations`"
+    if (
+        prefix == "/usr"
+    ):  # Debian's interpreter is optimized, but reports the arguments of another build
+        return "as the operating system ships it"
+    return "built without `--enable-optimizations`"
+
+
 def save(rows: Iterable[Row], path: Path) -> None:
     """Keep the medians as a baseline."""
-    medians = {row.name: row.median for row in rows}
-    path.write_text(json.dumps(medians, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    build = python_build(sysconfig.get_config_var("CONFIG_ARGS"), sys.base_prefix)
+    python = f"Python {platform.python_version()}, {build}"
+    baseline = msgspec.to_builtins(Baseline(python, {row.name: row.median for row in rows}))
+    path.write_text(json.dumps(baseline, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 def regressions(rows: Iterable[Row], path: Path, ratio: float) -> list[str]:
     """Return a message for each row that is worse than the baseline. Rows without a baseline pass."""
-    baseline = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
+    baseline = msgspec.json.decode(path.read_bytes(), type=Baseline).medians
     return [
         f"{row.name}: {number(row.median)} against {number(baseline[row.name])}"
         for row in rows

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from bench_table.rows import Figure, Row, Sample, regressions, save
+from bench_table.rows import Figure, Row, Sample, python_build, regressions, save
 
 
 def row(*values: float, name: str = "text", better: str = "higher") -> Row:
@@ -35,3 +35,15 @@ def test_regressions_reports_only_regressions(
     save([row(100), row(100, name="µ")], baseline)
     now = [row(50), row(100, name="µ"), row(1, name="new")]
     assert regressions(now, baseline, ratio=0.7) == ["text: 50 against 100"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "prefix", "words"),
+    [
+        ("'--with-lto' '--enable-optimizations'", "/usr/local", "built with `"),
+        ("'--enable-shared'", "/opt/pyenv/versions/3.13.0", "built without `"),
+        ("'--enable-shared'", "/usr", "operating system"),  # as Debian 12 reports it
+    ],
+)
+def test_python_build_names_optimization(arguments: str, prefix: str, words: str) -> None:
+    assert words in python_build(arguments, prefix)
