@@ -15,7 +15,8 @@ from msgspec import ValidationError, convert
 
 from raftq_cluster.backends.api import MemberStatus, WarningsOf, WorkersOf, WorkerStatus
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
-from raftq_cluster.backends.raft.checks.clock_offsets import ClockStates
+from raftq_cluster.backends.raft.checks.clock_offsets import ClockReport, ClockStates
+from raftq_cluster.backends.raft.checks.peer_positions import LogPosition
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine import Engine
@@ -26,6 +27,7 @@ from raftq_cluster.core.rules import FIRST
 from raftq_cluster.version import VERSION
 
 T = TypeVar("T")
+Default = TypeVar("Default")
 
 # Each member reports the newest log format that it can read. A format upgrade is refused if any member's last report is
 # older than this.
@@ -233,32 +235,30 @@ class MemberStatuses:
         self.on_report(peer, self._reports[peer])
         # Keep the report for relaying, but without the reports nested in it, so that none is relayed twice.
         self._report_fields[peer] = {**fields, "relayed": {}}
-        relayed = _field(fields, "relayed", dict[str, dict[str, Any]], {})
+        relayed = _field(fields, "relayed", dict[str, dict[str, Any]], None) or {}
         self._relayed_by[peer] = {
             id_: self._parse_report(report) for id_, report in relayed.items()
         }
-        self._rollback_detector.on_status(peer, fields.get("held"))
-        is_first_report = self._clocks.on_status(peer, fields.get("clock"))
-        # Reply at once, because the peer needs its timestamp echoed to compare the two clocks.
-        if is_first_report:
+        if position := _field(fields, "held", LogPosition, None):
+            self._rollback_detector.on_status(peer, position)
+        clock = _field(fields, "clock", ClockReport, None)
+        # Reply to the first report at once, because the peer needs its timestamp echoed to compare the two clocks.
+        if clock and self._clocks.on_status(peer, clock):
             self._engine.send(peer, self._status_update())
 
     def _parse_report(self, fields: dict[str, Any]) -> PeerStatus:
-        applied = fields.get("applied")
-        max_format = fields.get("reads")
-        up_ms = fields.get("up_ms")
         return PeerStatus(
-            applied=applied if isinstance(applied, int) else 0,
+            applied=_field(fields, "applied", int, 0),
             http=_text_of(fields, "http"),
             text=_text_of(fields, "text"),
             version=_text_of(fields, "version"),
-            max_format=max_format if isinstance(max_format, int) else FIRST,
-            is_full=fields.get("full") is True,
-            disk_stalled=fields.get("disk_stalled") is True,
-            has_lost_commits=fields.get("lost_commits") is True,
+            max_format=_field(fields, "reads", int, FIRST),
+            is_full=_field(fields, "full", bool, False),
+            disk_stalled=_field(fields, "disk_stalled", bool, False),
+            has_lost_commits=_field(fields, "lost_commits", bool, False),
             at_s=self._monotonic(),
             workers=decode_workers(_field(fields, "workers", bytes, b"")),
-            up_ms=up_ms if isinstance(up_ms, int) else None,
+            up_ms=_field(fields, "up_ms", int, None),
             sync_times=_field(fields, "sync_ms", SyncTimes, SyncTimes()),
             storage=_field(fields, "storage", StorageUse, StorageUse()),
             commit_index=self._engine.core.commit_index,
@@ -409,13 +409,17 @@ class MemberStatuses:
 
 
 def _text_of(fields: dict[str, Any], name: str) -> str:
-    value = fields.get(name)
-    return value[:_MAX_TEXT] if isinstance(value, str) else ""
+    return _field(fields, name, str, "")[:_MAX_TEXT]
 
 
-def _field(fields: dict[str, Any], name: str, shape: type[T], default: T) -> T:
+def _field(fields: dict[str, Any], name: str, shape: type[T], default: Default) -> T | Default:
+    """Return a field of a report, converted to the type that its sender has used; ``default`` if that fails.
+
+    Read reports only through this function. The codec returns plain data, such as a list for a tuple, so a test with
+    ``isinstance`` could silently reject every report.
+    """
     try:
-        return convert(fields.get(name, default), shape)
+        return convert(fields.get(name), shape)
     except ValidationError:
-        # A newer raftq version may send this field with another type, so treat the field as missing.
+        # Another raftq version may omit this field, or send it with another type.
         return default

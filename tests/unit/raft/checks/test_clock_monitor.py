@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq_cluster.backends.raft.checks.clock_monitor import LEADERLESS_S, ClockMonitor
+from raftq_cluster.backends.raft.checks.clock_offsets import ClockReport
 from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG, LeaderTransfer
 from raftq_cluster.backends.raft.log_clock import LogClock
 
@@ -49,17 +50,11 @@ class OneOfThree:
         self.wall_ns += int(seconds * 1e9)
 
     def hear(self, established=(), **ahead_ns):
-        sent_us = self.watch.status_fields()["sent_us"]
+        sent_us = self.watch.status_fields().sent_us
         for peer, ns in ahead_ns.items():
             time_us = (EPOCH_NS + int((self.seconds - 100) * 1e9) + ns) // 1_000
-            told = {
-                "sent_us": 1,
-                "wall_us": time_us,
-                "log_us": time_us,
-                "heard": {"n1": (sent_us, 0)},
-                "established": peer in established,
-            }
-            self.watch.on_status(peer, told)
+            report = ClockReport(1, time_us, time_us, {"n1": (sent_us, 0)}, peer in established)
+            self.watch.on_status(peer, report)
         self.watch.tick()
 
 
@@ -131,20 +126,20 @@ def test_clock_monitor_adopts_log_time_of_established_peer_at_start(node):
     node.consensus.leader = ""
     node.hear(established=["n3"], n3=-DAY_NS, n2=DAY_NS)
     assert abs(node.watch._clock.now_ns() - EPOCH_NS + DAY_NS) < 10**9
-    assert node.watch.status_fields()["established"]
+    assert node.watch.status_fields().established
 
 
 def test_clock_monitor_ignores_log_time_of_fresh_peer(node):
     node.consensus.leader = ""
     node.hear(n2=DAY_NS)
     assert node.watch._clock.now_ns() == EPOCH_NS
-    assert not node.watch.status_fields()["established"]
+    assert not node.watch.status_fields().established
 
 
 def test_clock_monitor_ignores_reading_from_before_peer_was_established(node):
     node.consensus.leader = ""
     node.hear(n2=DAY_NS)
-    without_echo = {"sent_us": 2, "wall_us": 0, "log_us": 0, "established": True}
+    without_echo = ClockReport(sent_us=2, wall_us=0, log_us=0, heard={}, established=True)
     node.watch.on_status("n2", without_echo)
     assert node.watch._clock.now_ns() == EPOCH_NS
 
@@ -161,7 +156,7 @@ def test_clock_monitor_ignores_peers_while_leading(node):
     node.consensus.leader = "n1"
     node.hear(established=["n3"], n3=DAY_NS)
     assert node.watch._clock.now_ns() == EPOCH_NS
-    assert node.watch.status_fields()["established"]
+    assert node.watch.status_fields().established
 
 
 def test_clock_monitor_logs_skew_once(node, caplog):

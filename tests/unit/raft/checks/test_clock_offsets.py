@@ -9,6 +9,7 @@ from raftq_cluster.backends.raft.checks.clock_offsets import (
     SPLIT,
     UNKNOWN,
     ClockOffsets,
+    ClockReport,
     LocalClock,
 )
 
@@ -31,7 +32,7 @@ class World:
         return LocalClock(self.us + boot_us, wall_us, wall_us)
 
     def send(self, source, target, way_ms=1.0):
-        told = self.boards[source].status_fields(self.now(source))
+        told = self.boards[source].status_fields(self.now(source), is_established=False)
         self.us += round(way_ms * 1_000)
         return self.boards[target].on_status(source, told, self.now(target))
 
@@ -176,25 +177,14 @@ def test_on_status_ignores_echo_for_earlier_process():
     world.send("n1", "n2")
     world.us += 1_000
     world.boards["n1"] = ClockOffsets("n1", SKEW_MS)
-    world.boards["n1"].status_fields(world.now("n1"))
+    world.boards["n1"].status_fields(world.now("n1"), is_established=False)
     world.send("n2", "n1")
     assert world.offset_ms("n1", "n2") is None
 
 
-@pytest.mark.parametrize(
-    "told",
-    [
-        None,
-        [],
-        {"sent_us": 1},
-        {"sent_us": "x", "wall_us": 1, "log_us": 1},
-        {"sent_us": 1, "wall_us": 1, "log_us": 1, "heard": {"n1": 7}},
-        {"sent_us": 1, "wall_us": 1, "log_us": 1, "heard": {"n1": (True, "x")}},
-        {"sent_us": 1, "wall_us": 1, "log_us": 1, "heard": {"n1": (2**64, -1)}},
-    ],
-)
-def test_on_status_ignores_malformed_fields(told):
+@pytest.mark.parametrize("echo", [(2**64, -1), (2**64, 0), (0, 0)])
+def test_on_status_ignores_implausible_echo(echo):
     world = World(n1=0, n2=0)
-    world.boards["n1"].status_fields(world.now("n1"))
-    world.boards["n1"].on_status("n2", told, world.now("n1"))
+    world.boards["n1"].status_fields(world.now("n1"), is_established=False)
+    world.boards["n1"].on_status("n2", ClockReport(1, 1, 1, {"n1": echo}, False), world.now("n1"))
     assert world.state("n1") == UNKNOWN

@@ -14,13 +14,14 @@ Such a log time is called *established*.
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from raftq_cluster.backends.raft.checks.clock_offsets import (
     OFF,
     OK,
     SPLIT,
     ClockOffsets,
+    ClockReport,
     ClockStates,
     LocalClock,
 )
@@ -91,17 +92,17 @@ class ClockMonitor:
         """Return whether a voter may take over the leadership, that is, its clock is not known to be off."""
         return self.verdict().state_of(voter) != OFF
 
-    def status_fields(self) -> dict[str, Any]:
+    def status_fields(self) -> ClockReport:
         """Return the clock fields for this node's status report."""
         self._note_leader()
-        return {**self._offsets.status_fields(self._now()), "established": self._is_established}
+        return self._offsets.status_fields(self._now(), is_established=self._is_established)
 
-    def on_status(self, peer: str, fields: object) -> bool:
+    def on_status(self, peer: str, report: ClockReport) -> bool:
         """Record the clock fields of a peer's status report.
 
         Returns True if this is the peer's first report. The caller should then reply at once.
         """
-        is_first = self._offsets.on_status(peer, fields, self._now())
+        is_first = self._offsets.on_status(peer, report, self._now())
         self._note_leader()
         is_leader = peer == self.engine.consensus.leader
         if is_leader or (not self._is_established and self._offsets.is_established(peer)):

@@ -15,6 +15,8 @@ Members are identified by the id of their data directory, not by name. This modu
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from raftq_cluster.backends.raft.messages import Unsigned
+
 _REPORT: Final = """\
 raftq: {why}.
 
@@ -30,8 +32,8 @@ If you have restored all nodes from backups of different times, see docs/recover
 class LogPosition(NamedTuple):
     """A node's term and an index of its log. Positions compare by term first."""
 
-    term: int
-    last: int  # a log index
+    term: Unsigned
+    last: Unsigned  # a log index
 
 
 class PeerPositions:
