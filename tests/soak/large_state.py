@@ -6,6 +6,7 @@ if a deleted queue leaves a reference cycle behind.
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -33,25 +34,25 @@ class LargeState:
         for start in range(0, self._waiting, _BATCH_TASKS):
             numbers = range(start, min(start + _BATCH_TASKS, self._waiting))
             inserts = [raftq.Insert(WAITING, it, group=f"tenant-{it % _GROUPS}") for it in numbers]
-            await self._write("modify", inserts=inserts)
+            await self._write(self._client.modify, inserts=inserts)
 
     async def visit_queues(self, item: str) -> None:
         """Create new queues, half of them with a group and one with a plan, and empty them."""
         queues = [f"/{item}/{number}" for number in range(_QUEUES_PER_VISIT)]
         inserts = [raftq.Insert(it, group="acme" if at % 2 else "") for at, it in enumerate(queues)]
-        await self._write("modify", inserts=inserts)
-        await self._write("configure_group", queues[1], "acme", max_running=1, rate="5/s")
+        await self._write(self._client.modify, inserts=inserts)
+        await self._write(self._client.groups.configure, queues[1], "acme", max_running=1, rate="5/s")
         await self._traffic.pause(_LINGER_S)
         left, deadline_s = set(queues), time.monotonic() + _VISIT_S
         while left:
             if time.monotonic() > deadline_s:
                 raise NoProgressError(f"{sorted(left)} were not emptied within {_VISIT_S:g} s")
             await asyncio.sleep(1)
-            if tasks := await self._write("claim", *left, lease=LEASE_S, limit=len(left)):
+            if tasks := await self._write(self._client.claim, *left, lease=LEASE_S, limit=len(left)):
                 with suppress(raftq.DependencyError):  # the lease has expired
-                    await self._write("modify", deletes=tasks)
+                    await self._write(self._client.modify, deletes=tasks)
                     left -= {task.queue for task in tasks}
-        await self._write("configure_group", queues[1], "acme")
+        await self._write(self._client.groups.configure, queues[1], "acme")
 
     async def verify(self) -> None:
         read = partial(self._client.queues, exact=WAITING)
@@ -60,7 +61,7 @@ class LargeState:
             self._traffic.report(f"wrong backlog: {found} of {self._waiting} tasks are waiting")
         self._traffic.record(Counted("waiting tasks", found))
 
-    async def _write(self, verb: str, *args: Any, **kwargs: Any) -> Any:
+    async def _write(self, method: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
         key = self._client.new_key()
-        send = partial(getattr(self._client, verb), *args, **kwargs, idempotency_key=key)
-        return await self._traffic.request("queues", verb, send)
+        send = partial(method, *args, **kwargs, idempotency_key=key)
+        return await self._traffic.request("queues", method.__name__, send)

@@ -84,7 +84,7 @@ def test_token_is_limited_to_its_grants(node, url):
             reader.put("a/1", 3)
         assert denied.value.code == "forbidden"
         with pytest.raises(raftq.PermissionDenied, match="the permission admin on queue \\*"):
-            reader.transfer()
+            reader.cluster.transfer()
 
 
 @pytest.mark.parametrize("token", ["", "rq_wrong"])

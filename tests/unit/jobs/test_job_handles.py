@@ -19,6 +19,7 @@ from raftq import (
 )
 from raftq.jobs import job_state
 from raftq.testing import InMemoryApp
+from raftq.types import AsyncDiagnosticsApi
 from raftq.wire.diagnosis import Reason
 
 NODE_IS_DOWN = "connection refused"
@@ -74,7 +75,7 @@ def test_status_has_no_wait_reason_if_job_ends_during_lookup(monkeypatch) -> Non
     app = App("/shop")
     report = app.job(print)
     ended = AsyncMock(return_value=Reason(code="ended", text="it has ended, and is kept"))
-    monkeypatch.setattr(AsyncClient, "reason", ended)
+    monkeypatch.setattr(AsyncDiagnosticsApi, "reason", ended)
     with InMemoryApp(app):
         job = report.enqueue(7)
         assert (job.status().state, job.status().reason) == ("waiting", "")

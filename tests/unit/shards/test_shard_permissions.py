@@ -66,7 +66,7 @@ async def test_workflow_list_omits_workflows_of_other_teams(grant):
             [raftq.Insert(it, kind="workflow") for it in ("/blog/a", "/mail2/b")]
         )
         task = await operator.put("/mail/letter", {})
-        listed = await client_of(with_token(shards["main"], grant)).workflows()
+        listed = await client_of(with_token(shards["main"], grant)).workflows.list()
         assert [workflow.id for workflow in listed] == [task.id]
 
 

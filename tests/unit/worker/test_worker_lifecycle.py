@@ -42,7 +42,7 @@ async def test_node_notices_exit_of_fully_busy_worker(client, other):
     async with serving(worker):
         await until(lambda: handler.started)
     await client.close()
-    (listed,) = await other.workers()
+    (listed,) = await other.diagnostics.workers()
     assert listed.ended_at
 
 
