@@ -178,8 +178,8 @@ def test_celery_dead_letters_rejected_and_unknown_tasks(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     sent = {shop.refuse.delay().id, shop.app.send_task("nobody.knows").id}
-    until(lambda: len(client.peek("/celery/celery/err")) == 2, "the tasks are set aside")
-    aside = client.peek("/celery/celery/err")
+    until(lambda: len(client.tasks("/celery/celery/err")) == 2, "the tasks are set aside")
+    aside = client.tasks("/celery/celery/err")
     assert {task.value["headers"]["id"] for task in aside} == sent
     assert {task.err for task in aside} == {"rejected by the worker"}
 
@@ -310,7 +310,7 @@ def test_celery_worker_survives_malformed_messages(
     odd += [model.value | {field: wrong} for field in model.value for wrong in (None, 5, "x", [])]
     client.put_many([raftq.Insert("/celery/celery", value) for value in odd])
     assert shop.add.delay(1, 2).get(timeout=SOON_S) == 3
-    until(lambda: client.peek("/celery/celery") == [], "all messages are settled")
+    until(lambda: client.tasks("/celery/celery") == [], "all messages are settled")
     moved = client.tasks("/celery/celery/err", limit=1_000)
     assert len(moved) > len(odd) / 3
     assert all(task.err for task in moved)
