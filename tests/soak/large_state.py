@@ -41,14 +41,18 @@ class LargeState:
         queues = [f"/{item}/{number}" for number in range(_QUEUES_PER_VISIT)]
         inserts = [raftq.Insert(it, group="acme" if at % 2 else "") for at, it in enumerate(queues)]
         await self._write(self._client.modify, inserts=inserts)
-        await self._write(self._client.groups.configure, queues[1], "acme", max_running=1, rate="5/s")
+        await self._write(
+            self._client.groups.configure, queues[1], "acme", max_running=1, rate="5/s"
+        )
         await self._traffic.pause(_LINGER_S)
         left, deadline_s = set(queues), time.monotonic() + _VISIT_S
         while left:
             if time.monotonic() > deadline_s:
                 raise NoProgressError(f"{sorted(left)} were not emptied within {_VISIT_S:g} s")
             await asyncio.sleep(1)
-            if tasks := await self._write(self._client.claim, *left, lease=LEASE_S, limit=len(left)):
+            if tasks := await self._write(
+                self._client.claim, *left, lease=LEASE_S, limit=len(left)
+            ):
                 with suppress(raftq.DependencyError):  # the lease has expired
                     await self._write(self._client.modify, deletes=tasks)
                     left -= {task.queue for task in tasks}

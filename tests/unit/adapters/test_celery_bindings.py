@@ -18,7 +18,7 @@ async def test_binding_is_held_restored_after_gc_and_released_with_consumer():
         await cluster.clock.advance(3 * LEASE_S * 1_000)
         assert await bindings.table(other, "news") == [BINDING]
 
-        (doc,) = await other.docs("/celery/raftq-bindings/gc=0")
+        (doc,) = await other.docs.list("/celery/raftq-bindings/gc=0")
         await other.modify(doc_deletes=[doc], claimant=consumer.claimant)  # as the cluster does
         await cluster.clock.advance(LEASE_S * 1_000)
         assert await bindings.table(other, "news") == [BINDING]
