@@ -71,7 +71,7 @@ def main() -> int:
                 if earlier is None or programs[0].takes_beside:
                     rows += [row for program in programs for row in run(program, given.runs)]
                 else:
-                    found, lines = run_alternately(programs, given.runs, earlier)
+                    found, lines = run_alternately(programs, given.runs, given.scale, earlier)
                     rows += found
                     ratios += lines
     except BenchmarkFailedError as error:

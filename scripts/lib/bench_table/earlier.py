@@ -25,11 +25,15 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 
 # Runs in the earlier commit, with its own ``bench_table``. Its command line may differ from ours.
 _MEASURE: Final = """
-import json, sys
+import dataclasses, json, sys
 from bench_table.programs import PROGRAMS
 from bench_table.running import run
 
-rows = [row for program in PROGRAMS if program.name == sys.argv[1] for row in run(program, 1)]
+def scaled(program):
+    option = ("--scale", sys.argv[2]) if getattr(program, "takes_scale", False) else ()
+    return dataclasses.replace(program, arguments=program.arguments + option)
+
+rows = [row for program in PROGRAMS if program.name == sys.argv[1] for row in run(scaled(program), 1)]
 json.dump({row.name: row.median for row in rows}, sys.stdout)
 """
 
@@ -51,13 +55,15 @@ def unpacked(commit: str | None) -> Iterator[dict[str, str]]:
         yield {"PYTHONPATH": os.pathsep.join([f"{source}/client", f"{source}/cluster", scripts])}
 
 
-def _measure_earlier(programs: Sequence[Program], environment: dict[str, str]) -> dict[str, float]:
+def _measure_earlier(
+    programs: Sequence[Program], scale: float, environment: dict[str, str]
+) -> dict[str, float]:
     """Run a benchmark once with the earlier version, and return its figures; none if it has no such benchmark."""
     if programs[0].is_portable:
         with patch.dict(os.environ, environment):
             return {row.name: row.median for program in programs for row in run(program, 1)}
     name = programs[0].name
-    command = [sys.executable, "-P", "-c", _MEASURE, name]
+    command = [sys.executable, "-P", "-c", _MEASURE, name, str(scale)]
     ran = subprocess.run(
         command, env=os.environ | environment, capture_output=True, text=True, check=False
     )
@@ -68,7 +74,7 @@ def _measure_earlier(programs: Sequence[Program], environment: dict[str, str]) -
 
 
 def run_alternately(
-    programs: Sequence[Program], runs: int, earlier: dict[str, str]
+    programs: Sequence[Program], runs: int, scale: float, earlier: dict[str, str]
 ) -> tuple[list[Row], list[str]]:
     """Run the programs of one benchmark with both versions. Return this version's rows, and a line for each figure."""
     ours: defaultdict[str, list[Row]] = defaultdict(list)
@@ -76,7 +82,7 @@ def run_alternately(
     before: dict[str, float] = {}
     for _ in range(runs):
         rows = [row for program in programs for row in run(program, 1)]
-        before = _measure_earlier(programs, earlier)
+        before = _measure_earlier(programs, scale, earlier)
         for row in rows:
             ours[row.name].append(row)
             if before.get(row.name):

@@ -126,12 +126,10 @@ PROGRAMS = (
     Program("shards", "shard_cpu.py", is_long=True),
     Program("history", "history.py", is_long=True),
     Program("job-logs", "job_logs.py", is_long=True, takes_scale=True),
-    Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
+    Program("job-writes", "job_writes.py", takes_scale=True),
     # As many cycles are in flight as the other queues have producers.
     Program("postgres", "postgres.py", ("--in-flight", "32", "--runs", "3"), is_long=True),
-    Program(
-        "postgres-costs", "postgres_costs.py", is_long=True, takes_scale=True, is_portable=True
-    ),
+    Program("postgres-costs", "postgres_costs.py", is_long=True, takes_scale=True),
     Program(
         "jobs", "fast_queues.py", ("--alone", "--rounds", "1"), takes_scale=True, is_portable=True
     ),
