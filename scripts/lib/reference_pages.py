@@ -90,7 +90,7 @@ _PYTHON: Final = """# Reference: Python
 {generated}
 
 Import these names from `raftq`. A prefix names a submodule: `testing.ManualClock` is in `raftq.testing`.
-[Jobs](../jobs.md), [workflows](../workflows.md), [workers](../worker.md) and [the Python client](../client.md)
+[The Python client](../client.md), [workers](../worker.md), [jobs](../jobs.md) and [workflows](../workflows.md)
 explain how to use them.
 
 A field whose type includes `UnsetType` is `msgspec.UNSET`, which is false, if it has no value.

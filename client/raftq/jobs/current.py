@@ -178,8 +178,8 @@ class CurrentJob(MigrationHints):
     def modify_on_success(self, modification: Modification) -> None:
         """Change tasks or docs atomically when this job succeeds. Raises ``Reject`` like :meth:`then`.
 
-        Read a doc without locking it. The commit checks its version, and a lock from ``claim_docs`` would block the
-        commit, because the worker is another client.
+        Read a doc without locking it. The commit checks its version, and a lock from ``client.docs.claim`` would
+        block the commit, because the worker is another client.
         """
         self._state.add_modification(modification)
 
