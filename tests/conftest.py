@@ -8,6 +8,8 @@ import atexit
 import gc
 import os
 from collections import Counter
+from collections.abc import Generator
+from contextlib import suppress
 from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
@@ -52,6 +54,26 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
     return None if tiers.may_have_quick_tests(path + "/" * collection_path.is_dir()) else True
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let each process of pytest-xdist import its share of a folder first, and find the others' bytecode afterwards.
+
+    In a fresh checkout, rewriting assertions takes most of the collection, and each process would do all of it.
+    """
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and any(map(collector.session.isinitpath, (collector.path, *collector.path.parents))):
+        modules = [node for node in report.result if isinstance(node, pytest.Module)]
+        first = int(worker["workerid"].removeprefix("gw"))
+        for module in modules[first :: worker["workercount"]]:
+            # The collection of the module imports it again, and reports the error.
+            with suppress(Exception, pytest.skip.Exception):
+                _ = module.obj
+    return report
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
