@@ -16,7 +16,7 @@ from tempfile import mkdtemp
 from unittest.mock import patch
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
 
 from tests import tiers
@@ -49,11 +49,11 @@ gc.disable()  # until everything is collected: nearly all that is made until the
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep the quick tier from importing modules whose packages it does not install."""
-    if TIER != "quick":
+    """Keep a tier from importing modules that it does not run, or whose packages it does not install."""
+    if not TIER:
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
-    return None if tiers.may_have_quick_tests(path + "/" * collection_path.is_dir()) else True
+    return None if tiers.must_collect(TIER, path + "/" * collection_path.is_dir()) else True
 
 
 @pytest.hookimpl(wrapper=True)
@@ -79,22 +79,28 @@ def pytest_make_collect_report(
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Drop the tests of the other tier."""
     if TIER:
-        items[:] = [
-            item
-            for item in items
-            if tiers.is_quick(item.nodeid, is_slow=item.get_closest_marker("slow") is not None)
-            == (TIER == "quick")
-        ]
+        items[:] = [item for item in items if _is_in(TIER, item)]
+
+
+def _is_in(tier: str, item: pytest.Item) -> bool:
+    """A search with Hypothesis counts as slow, even without the mark."""
+    is_search = is_hypothesis_test(getattr(item, "obj", None))
+    is_slow = is_search or item.get_closest_marker("slow") is not None
+    return tiers.is_in(tier, item.nodeid, is_slow=is_slow)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop() -> None:
     """Spare the garbage collector thousands of tests with their modules: they stay to the end."""
     gc.freeze()
-    # With the default of 700, collecting takes a tenth of the time. Slow tests measure memory, so
-    # they keep less garbage.
-    gc.set_threshold(200_000 if TIER == "quick" else 20_000)
     gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Collect garbage rarely: with the default threshold of 700, that takes a tenth of the time."""
+    # Slow tests measure memory, so they keep less garbage.
+    gc.set_threshold(200_000 if TIER == "quick" or _is_in("check", item) else 20_000)
 
 
 @pytest.hookimpl(trylast=True)

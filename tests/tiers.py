@@ -1,14 +1,23 @@
 """Divide the tests between ``scripts/test``, which needs only Python and a few minutes, and the rest of ``.ci/run``.
 
 The variable ``RAFTQ_TEST_TIER`` selects ``quick`` or ``rest``; without it, every test runs. One function decides both
-tiers, so each test is in exactly one of them.
+tiers, so each test is in exactly one of them. ``scripts/check`` sets it to ``check``, which selects the fast tests of
+both tiers that need only Python.
 """
 
 from typing import Final
 
-# The quick tier has the tests in these folders that are not marked as slow ...
-FOLDERS: Final = (
-    "tests/unit/",
+# The quick tier has the fast tests in these folders: the unit tests of the queue itself, and the conformance suites.
+QUICK_FOLDERS: Final = (
+    "tests/unit/backends/",
+    "tests/unit/client/",
+    "tests/unit/codec/",
+    "tests/unit/core/",
+    "tests/unit/http/",
+    "tests/unit/raft/",
+    "tests/unit/text/",
+    "tests/unit/wire/",
+    "tests/unit/worker/",
     "tests/conformance/backend/",
     "tests/conformance/http/",
     "tests/conformance/jobs/",
@@ -16,7 +25,8 @@ FOLDERS: Final = (
     "tests/conformance/worker/",
     "tests/conformance/workflows/",
 )
-# ... except those that need the packages of the dependency group "test", or programs such as openssl.
+CHECK_FOLDERS: Final = ("tests/unit/", *QUICK_FOLDERS)
+# Neither has the tests that need the packages of the dependency group "test", or programs such as openssl.
 EXCLUDED: Final = (
     "tests/unit/adapters/",
     "tests/unit/cli/test_cli_schema_of_values.py",
@@ -39,16 +49,20 @@ PROOFS: Final = (
 )
 
 
-def is_quick(test_id: str, *, is_slow: bool) -> bool:
-    """Return whether a test, such as ``tests/unit/test_a.py::test_b[case]``, is in the quick tier."""
-    if test_id.partition("[")[0] in PROOFS:
+def is_in(tier: str, test_id: str, *, is_slow: bool) -> bool:
+    """Return whether a test, such as ``tests/unit/test_a.py::test_b[case]``, is in a tier."""
+    if tier == "rest":
+        return not is_in("quick", test_id, is_slow=is_slow)
+    if tier == "quick" and test_id.partition("[")[0] in PROOFS:
         return True
     is_excluded = test_id.startswith(EXCLUDED) or any(word in test_id for word in EXCLUDED_WORDS)
-    return test_id.startswith(FOLDERS) and not (is_slow or is_excluded)
+    folders = QUICK_FOLDERS if tier == "quick" else CHECK_FOLDERS
+    return test_id.startswith(folders) and not (is_slow or is_excluded)
 
 
-def may_have_quick_tests(path: str) -> bool:
-    """Return whether the quick tier must collect a file, or a folder whose path ends with a slash."""
-    if any(each.startswith(path) for each in (*FOLDERS, *PROOFS)):
+def must_collect(tier: str, path: str) -> bool:
+    """Return whether a tier may have tests in a file, or in a folder whose path ends with a slash."""
+    if tier == "rest":
         return True
-    return path.startswith(FOLDERS) and not path.startswith(EXCLUDED)
+    targets = (*QUICK_FOLDERS, *PROOFS) if tier == "quick" else CHECK_FOLDERS
+    return any(each.startswith(path) for each in targets) or is_in(tier, path, is_slow=False)

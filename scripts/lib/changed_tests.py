@@ -1,7 +1,7 @@
 """Choose the tests that ``scripts/check`` runs for the changed files on stdin, and print their paths.
 
 A package is tested by the folder of its name in ``tests/unit``. A change that breaks another package shows in
-``scripts/test``.
+``scripts/test`` or in CI.
 """
 
 import sys
@@ -73,10 +73,10 @@ def _importers_of(module: Path) -> list[str]:
 
 def main() -> None:
     chosen = choose(sys.stdin.read().splitlines())
-    quick = [path for path in chosen if tiers.may_have_quick_tests(path)]
-    if others := [path for path in chosen if path not in quick]:
+    checked = [path for path in chosen if tiers.must_collect("check", path)]
+    if others := [path for path in chosen if path not in checked]:
         print("Also affected, and left to you: scripts/test --all", *others, file=sys.stderr)
-    print(*quick)
+    print(*checked)
 
 
 if __name__ == "__main__":

@@ -14,20 +14,41 @@ ROOT = Path(__file__).parents[2]
 def test_proof_exists_and_is_collected(proof: str) -> None:
     path, _, name = proof.partition("::")
     assert f"def {name}(" in (ROOT / path).read_text()
-    assert tiers.may_have_quick_tests(path)
-    assert all(tiers.may_have_quick_tests(f"{it}/") for it in PurePosixPath(path).parents[:-1])
-    assert tiers.is_quick(f"{proof}[3]", is_slow=True)
+    assert tiers.must_collect("quick", path)
+    assert all(tiers.must_collect("quick", f"{it}/") for it in PurePosixPath(path).parents[:-1])
+    assert tiers.is_in("quick", f"{proof}[3]", is_slow=True)
 
 
-def test_excluded_paths_exist() -> None:
-    assert [path for path in tiers.EXCLUDED if not (ROOT / path).exists()] == []
+def test_listed_paths_exist() -> None:
+    paths = (*tiers.CHECK_FOLDERS, *tiers.EXCLUDED)
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_is_quick_selects_only_files_that_are_collected() -> None:
+@pytest.mark.parametrize("tier", ["quick", "rest", "check"])
+def test_is_in_selects_only_files_that_are_collected(tier: str) -> None:
     paths = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
-    selected = [path for path in paths if tiers.is_quick(f"{path}::test_it", is_slow=False)]
+    selected = [path for path in paths if tiers.is_in(tier, f"{path}::test_it", is_slow=False)]
     assert 0 < len(selected) < len(paths)
-    assert all(map(tiers.may_have_quick_tests, selected))
+    folders = {f"{it}/" for path in selected for it in PurePosixPath(path).parents[:-1]}
+    assert all(tiers.must_collect(tier, path) for path in (*selected, *folders))
+
+
+@pytest.mark.parametrize(
+    ("path", "is_slow", "expected"),
+    [
+        ("tests/unit/core/test_a.py", False, {"quick", "check"}),
+        ("tests/unit/core/test_a.py", True, {"rest"}),
+        ("tests/unit/workflows/test_a.py", False, {"rest", "check"}),
+        ("tests/unit/adapters/test_a.py", False, {"rest"}),
+        ("tests/conformance/workflows/test_a.py", False, {"quick", "check"}),
+    ],
+)
+def test_is_in_divides_tests_by_folder_and_speed(path, is_slow, expected) -> None:
+    assert expected == {
+        tier
+        for tier in ("quick", "rest", "check")
+        if tiers.is_in(tier, f"{path}::test_it", is_slow=is_slow)
+    }
 
 
 def test_github_workflow_runs_every_step_of_ci() -> None:
