@@ -10,6 +10,7 @@ from tests.support.client.workers import WAIT_TIMEOUT_S
 from raftq import App, AsyncClient
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing import clock as clock_module
+from raftq.wire import name_lookup
 from raftq_cluster.backends.raft.transport import inbound, outbound
 
 
@@ -20,11 +21,12 @@ def clock() -> ManualClock:
 
 @pytest.fixture(autouse=True)
 def _busy_machine() -> Iterator[None]:
-    """Give up on no function in a thread, and on no handshake of peers, only because the machine is busy."""
+    """Give up on no function in a thread, name lookup or handshake of peers only because the machine is busy."""
     with (
         patch.object(clock_module, "THREADS_S", WAIT_TIMEOUT_S),
         patch.object(inbound, "HANDSHAKE_S", WAIT_TIMEOUT_S),
         patch.object(outbound, "CONNECT_S", WAIT_TIMEOUT_S),
+        patch.multiple(name_lookup, SLOW_S=WAIT_TIMEOUT_S, SLOW_WITH_ANSWER_S=WAIT_TIMEOUT_S),
     ):
         yield
 

@@ -6,6 +6,7 @@ module opens no file: the caller reads and writes the bytes.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +24,7 @@ from raftq.wire.export_file import (
     Reader,
 )
 from raftq.wire.formats import decode
+from raftq.wire.name_lookup import MAX_LOOKUP_S, NameLookupError, look_up
 
 if TYPE_CHECKING:
     from raftq.wire.membership import ClusterReply
@@ -74,7 +76,7 @@ async def verify_addresses(
     expected = f"{cluster.cluster_id}/{cluster.shard}" if cluster.shard else cluster.cluster_id
 
     async def problem_at(address: Address) -> str:
-        channel = HttpChannel(address, credentials)
+        channel = await _open_channel(address, credentials)
         try:
             its_cluster, its_node = await channel.identify()
         except RaftqError as error:
@@ -110,7 +112,7 @@ async def export(
     """
     path = f"{BACKUP_PATH}?error_frame{'&stale' if stale else ''}"
     address = await _choose_node(addresses, credentials, "/livez" if stale else "/readyz")
-    channel, reader = HttpChannel(address, credentials), Reader()
+    channel, reader = await _open_channel(address, credentials), Reader()
     try:
         async for chunk in channel.download(path):
             _verify_chunk(reader, chunk)
@@ -139,7 +141,7 @@ async def import_state(
     Raises:
         RaftqError: the import was refused or failed, or its outcome is unknown. You can send the same file again.
     """
-    channel = HttpChannel(await _choose_node(addresses, credentials), credentials)
+    channel = await _open_channel(await _choose_node(addresses, credentials), credentials)
     try:
         path = f"{IMPORT_PATH}?paused={is_paused}&replace={replaces}".lower()
         # To replace its data, the node starts the import only after the upload, when it has verified the file.
@@ -151,11 +153,18 @@ async def import_state(
 
 async def abandon_import(addresses: Sequence[Address], credentials: Credentials) -> AbandonReply:
     """Delete the data of an unfinished import. Raises the same errors as :func:`import_state`."""
-    channel = HttpChannel(await _choose_node(addresses, credentials), credentials)
+    channel = await _open_channel(await _choose_node(addresses, credentials), credentials)
     try:
         return decode(await channel.upload("DELETE", IMPORT_PATH), AbandonReply)
     finally:
         await channel.close()
+
+
+async def _open_channel(address: Address, credentials: Credentials) -> HttpChannel:
+    """Return a channel once its host name is resolved, because no retry would outlast a slow lookup."""
+    with suppress(NameLookupError):  # the channel's request reports it
+        await look_up(address.host, address.port, wait_s=MAX_LOOKUP_S)
+    return HttpChannel(address, credentials)
 
 
 async def _choose_node(
@@ -167,7 +176,7 @@ async def _choose_node(
     """
     fallback = addresses[-1]
     for address in addresses if len(addresses) > 1 else ():
-        channel = HttpChannel(address, credentials)
+        channel = await _open_channel(address, credentials)
         try:
             status = await channel.probe(probe, CONNECT_S)
         finally:

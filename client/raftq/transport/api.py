@@ -27,7 +27,7 @@ class UploadNeeded(Exception):  # noqa: N818 - control flow, not an error
 
 
 class DefaultTimeout(float):
-    """A timeout in seconds that the user has not chosen, and that a large request may therefore exceed."""
+    """A timeout in seconds that the user has not chosen, and that a large request or a slow name lookup may exceed."""
 
 
 class CallResult(NamedTuple, Generic[R]):

@@ -133,7 +133,9 @@ class ClusterIds:
             if not done:
                 break
         if not request.done():
-            raise ConnectionLost(f"{self._nodes[index].address}: no response in time")
+            # ``failed_attempts.py`` recognizes a timeout by this cause.
+            address = self._nodes[index].address
+            raise ConnectionLost(f"{address}: no response in time") from TimeoutError()
         if (lost := request.result()) is not None:
             raise lost
 

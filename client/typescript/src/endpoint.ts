@@ -4,6 +4,7 @@ import http from "node:http";
 import https from "node:https";
 import { RaftqError } from "./errors.ts";
 import { parse } from "./json.ts";
+import { sharedLookup } from "./lookup.ts";
 import type { ClientOptions } from "./types.ts";
 import type { ProblemDetails } from "./wire.ts";
 
@@ -33,7 +34,7 @@ export class Endpoint {
     this.url = new URL(url).href.replace(/\/$/, "");
     this.#protocol = url.startsWith("https:") ? https : http;
     if (tls && this.#protocol === http) throw new TypeError("the option tls needs https:// URLs");
-    const options = { ...(tls as https.AgentOptions), keepAlive: true, timeout: IDLE_MS };
+    const options = { lookup: sharedLookup(), ...(tls as https.AgentOptions), keepAlive: true, timeout: IDLE_MS };
     this.#pooled = new this.#protocol.Agent({ ...options, maxSockets: 64 });
     this.#unlimited = new this.#protocol.Agent(options);
   }

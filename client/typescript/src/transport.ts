@@ -6,6 +6,7 @@
 import { Endpoint, PING_MS } from "./endpoint.ts";
 import { hasCode, RaftqError } from "./errors.ts";
 import { stringify } from "./json.ts";
+import { MAX_LOOKUP_MS, SlowLookupError } from "./lookup.ts";
 import { randomId } from "./random.ts";
 import type { Method } from "./routes.ts";
 import { abortable, backoffMs, checkRange, sleep } from "./time.ts";
@@ -61,8 +62,10 @@ export class Transport {
     let request = encode(method, path, fields);
     const waitUntil = performance.now() + request.waitMs;
     const uploadMs = uploadTimeMs(Buffer.byteLength(request.body ?? ""));
-    const { waitsForUpload = !(options.timeoutMs ?? this.#options.timeoutMs) } = options;
-    const deadline = waitUntil + Math.min(timeoutMs + (waitsForUpload ? uploadMs : 0), MAX_TIMEOUT_MS);
+    const hasDefaultTimeout = !(options.timeoutMs ?? this.#options.timeoutMs);
+    const { waitsForUpload = hasDefaultTimeout } = options;
+    const lookupDeadline = performance.now() + MAX_LOOKUP_MS;
+    let deadline = waitUntil + Math.min(timeoutMs + (waitsForUpload ? uploadMs : 0), MAX_TIMEOUT_MS);
     const errors: RaftqError[] = [];
     let retryUntil = deadline;
     let cluster: string | undefined; // that may have applied the call; no other one knows the key
@@ -85,6 +88,10 @@ export class Transport {
       if (this.#current === position) this.#current = next;
       position = next;
       retryUntil = Math.min(retryUntil, performance.now() + timeoutMs);
+      if (hasDefaultTimeout && reply.cause instanceof SlowLookupError && !errors.some((error) => error.maybeApplied)) {
+        retryUntil = Math.max(retryUntil, Math.min(performance.now() + timeoutMs, lookupDeadline));
+        deadline = Math.max(deadline, retryUntil);
+      }
       // An attempt without time for its response would turn a refusal into an unknown outcome.
       if (performance.now() + pauseMs + timeoutMs / 10 >= retryUntil) throw finalError(errors, key, options);
       await sleep(pauseMs, signal);

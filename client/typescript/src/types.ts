@@ -17,7 +17,8 @@ export interface ClientOptions {
   tls?: { ca?: string | Uint8Array; cert?: string | Uint8Array; key?: string | Uint8Array } | undefined;
   /**
    * The time for a call with all its retries, in addition to a long poll's wait; at most 240,000. Default: 5,000, and
-   * two to four minutes for a request above 1 MiB while its node responds.
+   * two to four minutes for a request above 1 MiB while its node responds. A slow DNS lookup extends the default to
+   * at most 30,000.
    */
   timeoutMs?: number | undefined;
   /** The name under which this client holds tasks, which no other may use. Default: `HOST.PID.RANDOM`. */

@@ -1,9 +1,10 @@
 // Short leases and timeouts. The node is a fake, so a slow machine cannot make a lease expire.
 import assert from "node:assert/strict";
+import dns from "node:dns";
 import { once } from "node:events";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
-import { test } from "node:test";
+import { test, type TestContext } from "node:test";
 import { serial } from "../src/batch.ts";
 import { type Handler, RaftqError, type wire } from "../src/index.ts";
 import { Run, type Services } from "../src/run.ts";
@@ -99,4 +100,29 @@ test("a proxy's refusal says nothing about an earlier attempt", async () => {
   const statuses = [504];
   const url = await serve((response) => response.writeHead(statuses.pop() ?? 413).end());
   await assert.rejects(new Transport([url], { timeoutMs: 60_000 }).call("POST", "/"), { maybeApplied: true });
+});
+
+/** Makes each lookup take `delayMs`, and returns the names that were looked up. */
+function slowResolver(context: TestContext, delayMs: number): string[] {
+  const [lookup, names] = [dns.lookup, [] as string[]];
+  context.mock.method(dns, "lookup", (name: string, options: dns.LookupAllOptions, callback: () => void) => {
+    names.push(name);
+    setTimeout(() => lookup("127.0.0.1", options, callback), delayMs).unref();
+  });
+  return names;
+}
+
+test("a lookup that takes longer than a ping and the default timeout only delays a call", async (context) => {
+  const url = await serve((response) => response.end("7"));
+  slowResolver(context, 5_000);
+  assert.equal(await new Transport([url.replace("127.0.0.1", "n1.test")], {}).call("POST", "/"), 7);
+});
+
+test("a timeout that the caller has set holds during a lookup, and the error names the lookup", async (context) => {
+  const names = slowResolver(context, 600_000);
+  await assert.rejects(new Transport(["http://n1.test:7677"], { timeoutMs: 1_500 }).call("POST", "/"), {
+    message: /the DNS lookup of n1.test has not finished/,
+    maybeApplied: false,
+  });
+  assert.equal(names.length, 1);
 });

@@ -84,11 +84,17 @@ class Node:
         tls: PeerTls | None = None,
         port: int = 0,
         secret: Secret | None = lambda: SECRET,
+        *,
+        insecure: bool = False,
         **owner: Any,
     ) -> None:
         self.owner = Owner(node_id, **owner)
         self.network = PeerNetwork(
-            ("127.0.0.1", port), tls=tls, secret=secret, random=random.Random(1).random
+            ("127.0.0.1", port),
+            tls=tls,
+            secret=secret,
+            insecure=insecure,
+            random=random.Random(1).random,
         )
 
     async def start(self) -> Self:

@@ -9,6 +9,7 @@ import socket
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
+from tests.support.slow_resolver import slow_resolver
 from tests.support.virtual.peer_nodes import SECRET, Node, Owner
 from tests.support.virtual.raft_cluster import until
 
@@ -37,23 +38,43 @@ async def pair(nodes, **options):
 async def test_network_falls_back_to_other_address_of_name(nodes, monkeypatch):
     one, other = await nodes("n1"), await nodes("n2")
     loop = asyncio.get_running_loop()
-    look_up, connect = loop.getaddrinfo, loop.sock_connect
+    look_up, connect = socket.getaddrinfo, loop.sock_connect
 
-    async def both(_host, *args, **options):
-        return [
-            *await look_up("127.0.0.77", *args, **options),
-            *await look_up("127.0.0.1", *args, **options),
-        ]
+    def both(_host, *args, **options):
+        return [*look_up("127.0.0.77", *args, **options), *look_up("127.0.0.1", *args, **options)]
 
     async def silent_at_77(sock, address):
         if address[0] == "127.0.0.77":
             await asyncio.Event().wait()
         await connect(sock, address)
 
-    monkeypatch.setattr(loop, "getaddrinfo", both)
+    monkeypatch.setattr(socket, "getaddrinfo", both)
     monkeypatch.setattr(loop, "sock_connect", silent_at_77)
     one.network.set_peers({"n2": other.network.address.replace("127.0.0.1", "localhost")})
     await until(lambda: one.network.is_up("n2"))
+
+
+def name_of(node: Node) -> str:
+    return node.network.address.replace("127.0.0.1", f"{node.id}.test")
+
+
+async def test_network_connects_after_a_slow_lookup(nodes, caplog):
+    one, other = await nodes("n1", insecure=True), await nodes("n2")
+    with slow_resolver() as resolver:
+        one.network.set_peers({"n2": name_of(other)})
+        await until(lambda: "the DNS lookup of n2.test has not finished" in caplog.text)
+        resolver.answer()
+        await until(lambda: one.network.is_up("n2"))
+
+
+async def test_ask_uses_one_slow_lookup_for_consecutive_requests(nodes):
+    one, other = await nodes("n1", insecure=True), await nodes("n2")
+    with slow_resolver() as resolver:
+        with pytest.raises(PeerRequestError, match=r"DNS lookup of n2\.test"):
+            await one.network.ask(name_of(other), b"q", timeout_s=5.0)
+        resolver.answer()
+        for request in (b"who?", b"join"):  # as a new node sends them
+            assert await one.network.ask(name_of(other), request, timeout_s=WAIT_S)
 
 
 async def test_network_delivers_frames_in_order_and_batches_notifications(nodes):

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
+from tests.support.slow_resolver import slow_resolver
 from tests.support.virtual.peer_nodes import Node
 
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
@@ -50,6 +51,20 @@ async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
     caller.transport.abort()
     for node in (one, other):
         await node.network.stop()
+
+
+async def test_connect_to_shard_succeeds_after_a_slow_lookup(nodes):
+    one, other = await nodes("n1", insecure=True), await nodes("n2")
+    for node in (one, other):
+        node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
+    address, caller = other.network.address.replace("127.0.0.1", "n2.test"), Echo(says=b"a request")
+    with slow_resolver() as resolver:
+        with pytest.raises(PeerRequestError, match=r"DNS lookup of n2\.test"):
+            await one.network.connect_to_shard(address, caller)
+        resolver.answer()
+        await one.network.connect_to_shard(address, caller)
+    assert await caller.heard == b"a request"
+    caller.transport.abort()
 
 
 @pytest.mark.parametrize("secret", [b"a wrong one", b""])
