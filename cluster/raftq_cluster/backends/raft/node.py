@@ -30,6 +30,7 @@ from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
 from raftq_cluster.backends.raft.disk_space import DiskSpace, reserve_bytes
 from raftq_cluster.backends.raft.disk_watch import DiskWatch
+from raftq_cluster.backends.raft.election_rate import ElectionRate
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
@@ -109,6 +110,7 @@ class RaftNode:
     disk_watch: DiskWatch
     _disk_space: DiskSpace
     _status_log: StatusLog
+    _election_rate: ElectionRate
     _readiness: Readiness
     # Components that add, remove and discover members. Created by ``_set_up_membership``.
     membership: MembershipChanges
@@ -260,6 +262,7 @@ class RaftNode:
         )
         self._tick_failure = LastingFailure("the periodic checks of this node fail")
         self._status_log = StatusLog(env.monotonic)
+        self._election_rate = ElectionRate(env.monotonic)
         self._readiness = Readiness(
             lambda: engine.confirm(despite_outage=True),
             lambda: engine.allowance_s + BUSY_ALLOWANCE_S * engine.consensus.is_leader_alive(),
@@ -412,11 +415,14 @@ class RaftNode:
     # --- readiness -----------------------------------------------------------------------------
 
     def lasting_failures(self) -> tuple[str, ...]:
-        """Return a warning for each kind of background work that keeps failing."""
+        """Return a warning for each kind of background work that keeps failing, and for frequent elections."""
         parts = (self.value_reader, self._log_reader, self._compactor, self._receiver, self._sender)
-        return warnings_of(
-            *[part.failure for part in (*parts, self._rollback_detector, self.membership)],
-            self._tick_failure,
+        return (
+            warnings_of(
+                *[part.failure for part in (*parts, self._rollback_detector, self.membership)],
+                self._tick_failure,
+            )
+            + self._election_rate.warnings()
         )
 
     def _explain_outage(self) -> str:
@@ -577,6 +583,7 @@ class RaftNode:
         engine = self.engine
         is_leaderless = not engine.consensus.leader and self._has_peers()
         self._discovery.tick(self._known_peers(), engine.config_index, is_leaderless=is_leaderless)
+        self._election_rate.tick(engine.core.term, has_leader=bool(engine.consensus.leader))
         self._status_log.tick(
             engine.consensus.leader,
             engine.core.term,
