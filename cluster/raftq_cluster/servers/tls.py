@@ -5,11 +5,18 @@ A new connection uses the current certificate. Open connections keep the one wit
 """
 
 import ssl
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftq_cluster.config import StartError
-from raftq_cluster.config.files import WatchedFiles
+from raftq_cluster.config.certificates import WatchedCertificate
+from raftq_cluster.observability.certificate_expiry import read_certificates
+
+if TYPE_CHECKING:  # a node without TLS does not import this library
+    from cryptography.x509 import Certificate
 
 _MISMATCH: Final = "KEY_VALUES_MISMATCH"
 
@@ -22,24 +29,55 @@ class TlsFiles(NamedTuple):
     ca: Path | None = None
 
 
-class ServerTls(WatchedFiles):
-    """The TLS context of one node, kept up to date.
+class _Loaded(NamedTuple):
+    server: ssl.SSLContext
+    certificate: "Certificate | None"  # None if only OpenSSL can parse it
+
+
+class ServerTls(WatchedCertificate[_Loaded]):
+    """The TLS context of one node, kept up to date. ``now_s`` returns seconds since the epoch.
 
     Raises:
         StartError: the certificate, key or CA file cannot be loaded.
     """
 
     what = "certificate"
-    context: ssl.SSLContext
-    """The context for new connections."""
 
-    def __init__(self, files: TlsFiles) -> None:
-        super().__init__(*filter(None, files))
+    def __init__(self, files: TlsFiles, now_s: Callable[[], float] = time.time) -> None:
         self._files = files
-        self.load()
+        self._now_s = now_s
+        super().__init__(*filter(None, files))
 
-    def _read(self) -> None:
-        self.context = context_of(self._files)
+    @property
+    def context(self) -> ssl.SSLContext:
+        """The context for new connections."""
+        return self.in_use.server
+
+    def _load_files(self) -> _Loaded:
+        context = context_of(self._files)
+        return _Loaded(context, next(iter(read_certificates(self._files.cert)), None))
+
+    def _reason_to_refuse(self, loaded: _Loaded) -> str:
+        """Check only dates and purpose, because the node knows neither its clients' CAs nor the names that they use."""
+        why = loaded.certificate and _defect_of(loaded.certificate, self._now_s())
+        return f"--tls-cert: clients refuse {self._files.cert}: {why}" if why else ""
+
+
+def _defect_of(certificate: "Certificate", now_s: float) -> str:
+    from cryptography import x509  # noqa: PLC0415
+
+    if now_s < certificate.not_valid_before_utc.timestamp():
+        return "certificate is not yet valid"
+    if now_s > certificate.not_valid_after_utc.timestamp():
+        return "certificate has expired"
+    # Without the extension, it has any purpose. OpenSSL accepts some extensions that this library cannot parse.
+    with suppress(
+        x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError
+    ):
+        purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        if x509.ExtendedKeyUsageOID.SERVER_AUTH not in purposes:
+            return "certificate is not for server authentication"
+    return ""
 
 
 def context_of(files: TlsFiles) -> ssl.SSLContext:

@@ -4,6 +4,7 @@ import os
 import ssl
 import sys
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -101,7 +102,8 @@ def test_cert_dev_node_certs_identify_peers(tmp_path):
     make(tmp_path, "n1", "n2")
     n1, n2 = (
         TlsContexts(
-            PeerTls(tmp_path / f"{node}.pem", tmp_path / f"{node}.key", tmp_path / "ca.pem")
+            PeerTls(tmp_path / f"{node}.pem", tmp_path / f"{node}.key", tmp_path / "ca.pem"),
+            partial(str, node),
         )
         for node in ("n1", "n2")
     )
@@ -113,7 +115,7 @@ def test_client_cert_named_like_node_has_no_node_id(tmp_path):
     ca = CertificateAuthority(tmp_path, datetime.now(UTC))
     node = ca.issue_node_cert("n1", ["n1"], 1)
     client = ca.issue_client_cert("n2", 1)
-    contexts = TlsContexts(PeerTls(node.cert, node.key, ca.pair.cert))
+    contexts = TlsContexts(PeerTls(node.cert, node.key, ca.pair.cert), lambda: "n1")
     of_client, _ = shake_hands(contexts.server, client_of(tmp_path, "n2"), "n1")
     assert client.cert.name == "n2.pem"
     assert node_id_of(of_client) == ""
@@ -205,7 +207,9 @@ def test_cert_without_subcommand_shows_help():
 
 def test_peer_tls_keeps_contexts_while_files_mismatch(tmp_path):
     make(tmp_path, "n1", "n2")
-    contexts = TlsContexts(PeerTls(tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "ca.pem"))
+    contexts = TlsContexts(
+        PeerTls(tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "ca.pem"), lambda: "n1"
+    )
     key = (tmp_path / "n1.key").read_bytes()
     (tmp_path / "n1.key").write_bytes((tmp_path / "n2.key").read_bytes())
     contexts.refresh()

@@ -46,7 +46,7 @@ def test_certificate_expiry_skips_unchanged_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = CertificateExpiry([write(tmp_path, 100)])
-    monkeypatch.delattr("raftq_cluster.observability.certificate_expiry._read_certificates")
+    monkeypatch.delattr("raftq_cluster.observability.certificate_expiry.read_certificates")
     expiry.refresh()
     assert expiry.seconds_left()
 

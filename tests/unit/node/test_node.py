@@ -2,12 +2,15 @@
 
 import asyncio
 import errno
+import json
 import socket
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from free_ports import free_ports
+from raftq.cli.certificates import CertificateAuthority
 from raftq.wire.sizes import body_limit
 from raftq.wire.tokens import digest_of, entry_text
 from raftq_cluster import node as node_module
@@ -294,3 +297,23 @@ async def test_stop_responds_to_waiting_claim():
     writer.close()
     await writer.wait_closed()
     await running.end()
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_node_reports_an_expired_peer_certificate_as_critical(tmp_path):
+    two_days_ago = datetime.now(UTC) - timedelta(days=2)
+    authority = CertificateAuthority(tmp_path, two_days_ago)
+    cert, key = authority.issue_node_cert("n1", ["127.0.0.1"], 1)
+    files = {"peer_cert": str(cert), "peer_key": str(key), "peer_ca": str(authority.pair.cert)}
+    running = Running(
+        node_id="n1", backend="raft", data_dir=str(tmp_path / "data"), peer=ANY, **files
+    )
+    answer = await ask_http((await running.facts()).http, "/v1/problems")
+    running.stopping.set()
+    await running.end()
+    problems = json.loads(answer.partition(b"\r\n\r\n")[2])["problems"]
+    assert [(it["severity"], it["what"]) for it in problems if "n1.pem" in it["what"]] == [
+        ("critical", "The certificate n1.pem has expired, so nodes refuse it when they reconnect"),
+        ("warning", f"--peer-cert: peers refuse {cert}: certificate has expired"),
+    ]

@@ -16,6 +16,7 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
+from raftq_cluster.observability.certificate_expiry import EXPIRED_FOR_PEERS
 from raftq_cluster.service.api import ServiceApi
 
 # If a disk sync takes longer than this, the problem is reported as critical, because writes can time out.
@@ -125,9 +126,10 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
         is_damage = _DAMAGE_WARNING.match(warning)
+        is_critical = is_damage or warning.endswith(EXPIRED_FOR_PEERS)
         yield Problem(
             kind="values_damaged" if is_damage else "node_warning",
-            severity="critical" if is_damage else "warning",
+            severity="critical" if is_critical else "warning",
             what=f"{warning[:1].upper()}{warning[1:]}",
             why=f"On {', '.join(nodes)}." if len(view.members) > 1 else "",
             do="",
