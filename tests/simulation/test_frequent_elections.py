@@ -18,7 +18,7 @@ def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_problems_report_frequent_elections_for_a_while(monkeypatch) -> None:
+def test_problems_report_frequent_elections_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(1).form()
     run.wait(2.0)
     for _ in range(MAX_TERMS + 1):

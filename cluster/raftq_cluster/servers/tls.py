@@ -65,6 +65,7 @@ class ServerTls(WatchedCertificate[_Loaded]):
 
 def _defect_of(certificate: "Certificate", now_s: float) -> str:
     from cryptography import x509  # noqa: PLC0415
+    from cryptography.x509.oid import ExtendedKeyUsageOID  # noqa: PLC0415
 
     if now_s < certificate.not_valid_before_utc.timestamp():
         return "certificate is not yet valid"
@@ -75,7 +76,7 @@ def _defect_of(certificate: "Certificate", now_s: float) -> str:
         x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError
     ):
         purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        if x509.ExtendedKeyUsageOID.SERVER_AUTH not in purposes:
+        if ExtendedKeyUsageOID.SERVER_AUTH not in purposes:
             return "certificate is not for server authentication"
     return ""
 
