@@ -153,8 +153,8 @@ class PartialEnqueueError(RaftqError):
 
         A job that is always refused, such as one that is too large, blocks the jobs behind it in ``remaining``.
 
-        If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice.
-        After five minutes, jobs that were enqueued and have finished meanwhile would run again.
+        If the outcome of the failed request is unknown, call this within four minutes. Then no job is enqueued twice.
+        After that, jobs that were enqueued and have finished meanwhile would run again.
 
         Raises:
             PartialEnqueueError: a request has failed again.

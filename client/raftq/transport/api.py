@@ -1,5 +1,6 @@
 """The interfaces between the client, ``failover`` and the connection to one node."""
 
+import math
 from contextvars import ContextVar
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
@@ -9,6 +10,9 @@ R = TypeVar("R")
 
 WAITS_FOR_CAPACITY: Final = ContextVar("waits_for_room", default=True)
 """Whether a call is retried after ``store_full``. Callers set it to False if waiting would hold up other work."""
+
+RETRY_UNTIL: Final = ContextVar("retry_until", default=math.inf)
+"""The monotonic time after which a call is not retried. Callers set it if earlier calls have used the same key."""
 
 UploadMode = Literal["send", "wait", "raise"]
 UPLOAD_MODE: Final = ContextVar[UploadMode]("upload_mode", default="send")

@@ -11,15 +11,15 @@ from typing import Final
 from raftq.errors import ConnectionLost, OutcomeUnknown, Unavailable
 from raftq.transport.api import Channel
 from raftq.transport.event_loop import enter_loop, monotonic
+from raftq.transport.failed_attempts import MAX_RETRY_S
 
 _OTHERS_S: Final = 120.0  # for the 256 MiB that can wait at a node, at about 2 MiB/s
 _BYTES_PER_S: Final = 256 * 2**10
-_MAX_S: Final = 240.0  # a retry must arrive while the cluster remembers the idempotency key
 
 
 def upload_timeout_s(size_bytes: int) -> float:
     """Return how long an upload may take at a node that responds."""
-    return min(_MAX_S, _OTHERS_S + size_bytes / _BYTES_PER_S)
+    return min(MAX_RETRY_S, _OTHERS_S + size_bytes / _BYTES_PER_S)
 
 
 class UploadQueue:

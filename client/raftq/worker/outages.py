@@ -32,7 +32,7 @@ async def retry_until_resolved(
     """Retry ``call`` until a node responds, and return its result.
 
     ``call`` takes an idempotency key. The first attempt passes "", which makes the client generate a key. If an
-    attempt's outcome is unknown, the retries reuse that attempt's key. Nodes forget a key after five minutes, so use
+    attempt's outcome is unknown, the retries reuse that attempt's key. They can outlast the key, so use
     this only for idempotent calls. ``description`` names the call in log messages.
 
     Raises:

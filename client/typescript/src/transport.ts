@@ -30,7 +30,13 @@ type Options = CallOptions & {
   isKeyFresh?: boolean; // no other call has used the key, or will after a success
   waitsForUpload?: boolean; // even beyond a timeout that the user has set
 };
-type Attempt = ReturnType<typeof encode> & { key?: string; cluster?: string; timeoutMs: number; signal?: AbortSignal };
+type Attempt = ReturnType<typeof encode> & {
+  key?: string;
+  cluster?: string;
+  timeoutMs: number;
+  sendBy: number; // by `performance.now()`
+  signal?: AbortSignal;
+};
 
 /** Returns the extra time that a request may take at a node that answers pings: 0 unless the request is large. */
 export function uploadTimeMs(bytes: number): number {
@@ -71,8 +77,9 @@ export class Transport {
     let cluster: string | undefined; // that may have applied the call; no other one knows the key
     for (let position = this.#current; ;) {
       const node = this.#nodes[position]!;
-      const attemptMs = Math.min(ATTEMPT_MS + uploadMs + request.waitMs, deadline - performance.now());
-      const attempt: Attempt = { ...request, key, cluster, signal, timeoutMs: Math.max(1, attemptMs) };
+      const beganAt = performance.now();
+      const attemptMs = Math.max(1, Math.min(ATTEMPT_MS + uploadMs + request.waitMs, deadline - beganAt));
+      const attempt: Attempt = { ...request, key, cluster, signal, timeoutMs: attemptMs, sendBy: deadline };
       const reply = await this.#attempt(node, attempt);
       if (!(reply instanceof RaftqError)) {
         // After a retry, an earlier copy of the request can still arrive, so the cluster must keep the key.
@@ -82,12 +89,13 @@ export class Transport {
       signal?.throwIfAborted();
       errors.push(reply);
       if (reply.maybeApplied) cluster = attempt.cluster;
+      if (reply.maybeApplied && key) deadline = Math.min(deadline, beganAt + MAX_TIMEOUT_MS);
       const pauseMs = this.#pauseMs(errors);
       if (pauseMs === undefined) throw finalError(errors, key, options);
       const next = (position + 1) % this.#nodes.length;
       if (this.#current === position) this.#current = next;
       position = next;
-      retryUntil = Math.min(retryUntil, performance.now() + timeoutMs);
+      retryUntil = Math.min(retryUntil, deadline, performance.now() + timeoutMs);
       if (hasDefaultTimeout && reply.cause instanceof SlowLookupError && !errors.some((error) => error.maybeApplied)) {
         retryUntil = Math.max(retryUntil, Math.min(performance.now() + timeoutMs, lookupDeadline));
         deadline = Math.max(deadline, retryUntil);
@@ -146,6 +154,8 @@ export class Transport {
       if (node.cluster && node.cluster !== attempt.cluster) throw new Error("the node is in another cluster");
       const headers = await abortable(this.#headers(attempt.key), controller.signal);
       controller.signal.throwIfAborted();
+      // If this process was paused, the key may have expired, although the timeout has not fired yet.
+      if (performance.now() >= attempt.sendBy) throw new Error("no response in time");
       isSent = true;
       return await node.send({ ...attempt, headers, isLongPoll: attempt.waitMs > 0 }, controller.signal);
     } catch (error) {

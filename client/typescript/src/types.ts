@@ -26,7 +26,7 @@ export interface ClientOptions {
 }
 
 export interface CallOptions {
-  /** Calls with the same key are applied once within five minutes. Default: a random key. */
+  /** Calls with the same key are applied once within four minutes. Default: a random key. */
   idempotencyKey?: string | undefined;
   timeoutMs?: number | undefined;
   /** Rejects the call with the signal's reason. An aborted write may have been applied. */

@@ -126,3 +126,24 @@ test("a timeout that the caller has set holds during a lookup, and the error nam
   });
   assert.equal(names.length, 1);
 });
+
+test("no retry is sent after a pause of this process", async (t) => {
+  const now = performance.now.bind(performance);
+  let [posts, tokens, pausedMs] = [0, 0, 0];
+  t.mock.method(performance, "now", () => now() + pausedMs);
+  const url = await serve((response) => (posts++ ? response.end("7") : response.writeHead(504).end()));
+  const token = () => (tokens++ && (pausedMs = 320_000), "secret"); // is read after the backoff
+  const transport = new Transport([url], { timeoutMs: 60_000, token });
+  await assert.rejects(transport.call("POST", "/"), { code: "outcome_unknown" });
+  assert.equal(posts, 1);
+});
+
+test("a long wait does not extend the retries beyond four minutes", async (t) => {
+  const now = performance.now.bind(performance);
+  let posts = 0;
+  t.mock.method(performance, "now", () => now() + posts * 125_000);
+  const url = await serve((response) => (posts++, response.writeHead(504).end()));
+  const call = new Transport([url], { timeoutMs: 240_000 }).call("POST", "/", { wait_ms: 200_000 });
+  await assert.rejects(call, { code: "outcome_unknown" });
+  assert.equal(posts, 2);
+});

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +11,7 @@ from raftq.errors import ConnectionLost, RaftqError
 from raftq.model.tasks import Modified
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
-from raftq.transport.failed_attempts import KEY_LIFETIME_S, FailedAttempts
+from raftq.transport.failed_attempts import FailedAttempts
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.failure_detector import FailureDetector
 from raftq.wire import documents, jobs, membership
@@ -299,7 +300,33 @@ async def test_failover_stops_retrying_before_the_idempotency_key_expires(monkey
     monkeypatch.setattr("raftq.transport.failover.monotonic", lambda: 10.0 * len(channel.bodies))
     with pytest.raises(raftq.OutcomeUnknown):
         await modify(channel, timeout_s=3_600.0)
-    assert 10.0 * len(channel.bodies) < KEY_LIFETIME_S
+    assert 10.0 * len(channel.bodies) <= 240
+
+
+@pytest.mark.asyncio
+async def test_failover_sends_no_retry_after_a_pause_during_its_backoff(monkeypatch):
+    channel, paused_s = FakeChannel(LOST, DONE), [0.0]
+    monkeypatch.setattr("raftq.transport.failover.monotonic", lambda: sum(paused_s))
+    asyncio.get_running_loop().call_soon(paused_s.append, 320.0)
+    failover = Failover([channel], timeouts=Timeouts(backoff=Backoff(1e-6, 1e-6)))
+    with pytest.raises(raftq.OutcomeUnknown):
+        await call(failover, timeout_s=3_600.0)
+    assert len(channel.bodies) == 1
+
+
+@pytest.mark.asyncio
+async def test_signal_counts_the_retries_of_a_long_wait_from_its_first_request(monkeypatch):
+    """Each request of the wait is a call of its own, but all have one key."""
+    unread = b'{"id":"w","accepted":true,"state":"unread"}'
+    channel = FakeChannel(*[unread] * 10, *[NOT_SENT] * 20, unread)
+    for module in ("transport.failover", "client.calls"):
+        monkeypatch.setattr(f"raftq.{module}.monotonic", lambda: 20.0 * len(channel.bodies))
+    clock = SimpleNamespace(monotonic=lambda: 20.0 * len(channel.bodies))
+    transport = Failover([channel], timeouts=AT_ONCE)
+    async with raftq.AsyncClient(transport=transport, clock=clock, timeout=3_600) as client:
+        with pytest.raises(raftq.OutcomeUnknown):
+            await client.workflows.signal("approve", id="w", wait=240)
+    assert 20.0 * len(channel.bodies) <= 240
 
 
 @pytest.mark.parametrize(("key", "outage"), [("k", NOT_SENT), ("", LOST)])
