@@ -8,6 +8,7 @@ import tempfile
 import time
 import traceback
 from pathlib import Path
+from random import Random
 from typing import Final
 
 from tests.chaos import disks, html_report, report, starvation
@@ -15,10 +16,11 @@ from tests.chaos.balancer import load_balancer
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.schedule import NEEDS_DISKS, plan
 from tests.chaos.guarantees import Verdict
+from tests.chaos.long_pause import long_pause
 from tests.chaos.mutants import MUTANTS
 from tests.chaos.networks.choice import choose_network
 from tests.chaos.networks.namespaces import Namespaces
-from tests.chaos.options import Options, arguments
+from tests.chaos.options import LONG_PAUSE, Options, arguments
 from tests.chaos.postgres import PostgresRun
 from tests.chaos.report import say
 from tests.chaos.rounds import Result, Round
@@ -36,7 +38,7 @@ class Run:
     def __init__(self, options: Options, folder: Path) -> None:
         self._options = options
         self._folder = folder
-        # Collects the violations and harness errors that occur outside of any round.
+        # Collects the faults, violations and harness errors that occur outside of any round.
         self._setup = Result(0)
         self._round: Round | None = None
         self.results = [self._setup]
@@ -97,6 +99,7 @@ class Run:
                 self._folder, network, hosts if options.balancer else ()
             ) as urls:
                 await self._rounds(cluster, names, urls)
+            await self._pause_for_long(cluster)
             sampling.cancel()
             watch.cancel()
             await asyncio.gather(*(cluster.stop(id_) for id_ in cluster.nodes))
@@ -122,7 +125,7 @@ class Run:
 
     async def _rounds(self, cluster: ChaosCluster, names: list[str], urls: list[str]) -> None:
         options = self._options
-        round_s = options.minutes * 60 / options.rounds
+        round_s = options.minutes * 60 / max(1, options.rounds)
         planned = plan(options.seed, options.nodes, names, options.rounds, round_s)
         for number, faults in enumerate(planned, 1):
             if options.only in {0, number} and not self._has_findings():
@@ -132,6 +135,14 @@ class Run:
                 )
                 self.results.append(self._round.result)
                 await self._round.run(faults, round_s, alone=options.alone or number % 2 == 0)
+
+    async def _pause_for_long(self, cluster: ChaosCluster) -> None:
+        def address(node: str, listener: str) -> tuple[str, int]:
+            return cluster.network.client_address(cluster.host_of(node), listener)
+
+        if LONG_PAUSE in self._options.faults and not self._has_findings():
+            nodes = {id_: node.process for id_, node in cluster.nodes.items()}
+            await long_pause(nodes, address, Random(self._options.seed), say, self._setup)
 
 
 def _usage_error(options: Options) -> str:

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 ROUND_S: Final = 40.0  # how long a round injects faults; healing and checking take extra time
 OUTAGE_S: Final = 40.0
 NO_FAULTS: Final = "none"
+LONG_PAUSE: Final = "long_pause"  # a fault that takes so long that it is in no group
+LONG_PAUSE_S: Final = 320.0  # idempotency keys live for 300 s
 
 FAULT_GROUPS: Final = {
     "partitions": {
@@ -144,12 +146,14 @@ class Options(NamedTuple):
 
     @property
     def rounds(self) -> int:
-        """The number of rounds."""
+        """The number of rounds. ``LONG_PAUSE`` follows them, and needs none if it is the only fault."""
+        if self.faults == (LONG_PAUSE,):
+            return 0
         return max(1, math.ceil(self.minutes * 60 / ROUND_S))
 
     def fault_names(self) -> list[str]:
-        """Return the selected faults, with each group replaced by its members."""
-        given = [name for name in self.faults or self.fault_groups if name != NO_FAULTS]
+        """Return the selected faults of the rounds, with each group replaced by its members."""
+        given = [it for it in self.faults or self.fault_groups if it not in (NO_FAULTS, LONG_PAUSE)]
         names = (fault for name in given for fault in self.fault_groups.get(name, (name,)))
         return list(dict.fromkeys(names))
 
@@ -180,6 +184,8 @@ def _fault_help() -> str:
         lines.append(f"faults{title}, by group:")
         for group, faults in groups.items():
             lines += [f"  {group}", *(f"    {name:17}{effect}" for name, effect in faults.items())]
+    effect = f"after the rounds, freeze a node with writes in its sockets for {LONG_PAUSE_S:g} s"
+    lines += ["only if you name it, on both backends:", f"    {LONG_PAUSE:17}{effect}"]
     return "\n".join(lines)
 
 

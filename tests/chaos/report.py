@@ -15,7 +15,7 @@ from tests.chaos.guarantees import (
     verdict_of,
     violations_of,
 )
-from tests.chaos.options import Options
+from tests.chaos.options import LONG_PAUSE, Options
 from tests.chaos.rounds import Result
 
 _MAX_FINDINGS: Final = 20
@@ -60,6 +60,7 @@ def _faults(
     for name in sorted(faults.keys() | skipped.keys()):
         longest = max((gap.seconds for gap in gaps if name in gap.faults), default=0.0)
         shown = f"{longest:.1f} s" if longest else f"under {GAP_S:g} s"
+        shown = "-" if name == LONG_PAUSE else shown  # no load runs meanwhile
         pause_s = max(result.pauses_s.get(name, 0.0) for result in results)
         pause = f"{pause_s:.1f} s" if pause_s else "-"
         yield f"{name:17}{faults[name]:>8}{skipped[name]:>9}   {shown:23}{pause}"

@@ -24,6 +24,12 @@ def test_fault_groups_describe_every_fault() -> None:
     assert not FAULT_GROUPS.keys() & FAULTS.keys()
 
 
+def test_long_pause_follows_the_rounds_and_needs_none() -> None:
+    assert Options(1, faults=("long_pause",)).rounds == 0
+    options = Options(1, faults=("kill", "long_pause"))
+    assert (options.rounds, options.fault_names()) == (2, ["kill"])
+
+
 def test_fault_names_expands_groups() -> None:
     options = Options(1, faults=("kill", "partitions", "split"))
     assert options.fault_names() == ["kill", *FAULT_GROUPS["partitions"]]
