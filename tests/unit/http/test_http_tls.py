@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.in_process import http_node, text_node
+from tests.support.in_process.pauses import PAUSE_MS, guarded
 
 from raftq.cli.certificates import CertificateAuthority, Pair
 from raftq_cluster.config import StartError
@@ -59,6 +60,25 @@ def runner(request: pytest.FixtureRequest) -> Iterator[asyncio.Runner]:
 async def ask(node: text_node.Node, context: ssl.SSLContext | None) -> bytes:
     async with node.peer(context) as peer:
         return await peer.ask(PING, len(PONG))
+
+
+@pytest.mark.asyncio
+async def test_paused_node_aborts_handshakes_in_progress(
+    certified: Certified, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client can send its request together with the end of its handshake."""
+    monkeypatch.setattr(tls_listener, "HANDSHAKE_S", 3_600)  # as if the monotonic clock stood still
+    async with (
+        text_node.serving(tls=context_of(certified.files())) as node,
+        guarded(node.service) as checked,
+        node.peer() as slow,
+    ):
+        await slow.send(b"\x16")
+        assert await ask(node, certified.trusting()) == PONG
+        node.clock.now_ms += PAUSE_MS
+        await checked()
+        assert await slow.end() == b""
+        assert await ask(node, certified.trusting()) == PONG
 
 
 def test_tls_serves_http_and_text(runner: asyncio.Runner, certified: Certified) -> None:
