@@ -50,6 +50,7 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
+from raftq_cluster.service.pauses import PauseGuard
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
@@ -411,6 +412,14 @@ def ignore_freezes(patch: Any) -> None:
     patch(FreezeDetector, "pop_freeze", lambda self: False)
 
 
+def submit_without_deadlines(patch: Any) -> None:
+    patch(PauseGuard, "with_deadlines", lambda self, operations: operations)
+
+
+def keep_connections_after_a_pause(patch: Any) -> None:
+    patch(PauseGuard, "_drop_requests", lambda self: asyncio.sleep(0))
+
+
 def lead_with_a_hanging_disk(patch: Any) -> None:
     patch(DiskWatch, "tick", lambda self, **_: None)
 
@@ -542,6 +551,10 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
      scenarios.a_single_node_pause_outlasts_a_lease),
     ("leases expire while all nodes are frozen", expire_leases_during_outage,
      scenarios.a_cluster_pause_outlasts_a_lease),
+    ("a request is applied although its key may have expired", submit_without_deadlines,
+     scenarios.a_pause_outlasts_the_keys),
+    ("a request that has waited in a socket gets a new deadline", keep_connections_after_a_pause,
+     scenarios.a_pause_outlasts_the_keys),
     ("a leader whose disk hangs does not step down", lead_with_a_hanging_disk,
      scenarios.the_disk_of_the_leader_hangs),
     ("workers get tasks of an unfinished import", serve_a_part_of_an_import,

@@ -69,6 +69,15 @@ def test_simulate_is_deterministic_under_any_hash_seed() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
+@pytest.mark.parametrize(
+    ("of_leader", "stops_clocks"), [(False, True), (True, False), (True, True)]
+)
+def test_pause_that_outlasts_the_keys_doubles_no_write(of_leader: bool, stops_clocks: bool) -> None:
+    assert scenarios.a_pause_outlasts_the_keys(of_leader=of_leader, stops_clocks=stops_clocks) == ""
+
+
+@pytest.mark.slow
 def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
     assert scenarios.tiny_tasks_fill_three_of_five_disks() == ""
 
