@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.support.samples import bounded
 from tests.support.state_machine.machine_pair import Pair, apply
 
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables import timers
 
@@ -110,3 +111,18 @@ def test_machine_is_independent_of_calendar_bucket_width(
         monkeypatch.setattr(timers, "BUCKET_SHIFT", shift)
     assert narrow_or_wide[0] == narrow_or_wide[1]
     assert machines[0].digest() == machines[1].digest()
+
+
+def test_machine_matches_model_if_requests_have_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    random = Random(1)
+    pair = Pair(random.choice, "abcdef")
+    header_of_maker = pair.maker._header
+
+    def with_deadline() -> op.RequestHeader | None:
+        header = header_of_maker()
+        apply_by_ms = pair.model.now_ms + random.choice((0, 1))
+        return header and header._replace(apply_by_ms=apply_by_ms)
+
+    monkeypatch.setattr(pair.maker, "_header", with_deadline)
+    for seed in range(200):
+        pair.entry(seed)

@@ -34,6 +34,7 @@ from raftq_cluster.backends import uploads
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified
+from raftq_cluster.core.queries import Tasks
 from raftq_cluster.servers.server import Server
 from raftq_cluster.service.service import Service
 
@@ -139,11 +140,13 @@ async def test_paused_node_does_not_apply_the_retry_in_its_socket(
 
 
 async def test_paused_node_does_not_apply_writes_behind_a_backlog_of_reads(send: Send) -> None:
-    clock, is_resumed = ManualClock(), asyncio.Event()
+    clock, is_reading, is_resumed = ManualClock(), asyncio.Event(), asyncio.Event()
 
     class SlowReads(MemoryBackend):
         async def read(self, query: Any, *, stale: bool = False) -> Any:
-            await is_resumed.wait()
+            if isinstance(query, Tasks):
+                is_reading.set()
+                await is_resumed.wait()
             return await super().read(query, stale=stale)
 
     async with (
@@ -153,7 +156,9 @@ async def test_paused_node_does_not_apply_writes_behind_a_backlog_of_reads(send:
     ):
         connection = send(server, payment(text_request))
         await response(connection)
-        connection.sendall(text_request("tasks", queue="/other") * 1_000 + payment(text_request))
+        connection.sendall(text_request("tasks", queue="/other") * 1_000)
+        await is_reading.wait()  # the node reads no more from this socket until it has responded
+        connection.sendall(payment(text_request))
         connection.shutdown(socket.SHUT_WR)
         clock.now_ms += PAUSE_MS
         await checked()
