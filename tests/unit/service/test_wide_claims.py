@@ -1,8 +1,9 @@
-"""The caches for claims on many queues change no outcome."""
+"""Claims on many queues are cheap to log, and their caches change no outcome."""
 
 import pytest
 
 from raftq.wire.documents import ClaimRequest
+from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core.permissions import CLAIM
 from raftq_cluster.core.wide_claims import MAX_NARROW_QUEUES
 from raftq_cluster.service.access.permissions import refusal
@@ -27,3 +28,14 @@ def test_refusal_depends_on_the_grants_and_on_each_queue():
         assert refusal([("*", CLAIM)], claim_with("/bank")) is None
         assert refusal([("/shop/*", CLAIM)], claim_with("/shop/more")) is None
         assert refusal([("/shop/*", CLAIM)], claim_with("/bank")).code == "forbidden"
+
+
+@pytest.mark.asyncio
+async def test_waiting_claim_is_logged_with_compressed_queues(node):
+    queues = tuple(f"/shop/send_customer_notification_{number}" for number in range(500))
+    waiter = node.wait(*queues)
+    node.insert("x", queue=queues[7])
+    assert waiter.ids == ["x"]
+    logged = encode_segment(node.backend.claims()[-1:])
+    assert len(logged) < 0.1 * len("".join(queues))
+    assert decode_segment(logged)[0].queues == queues
