@@ -162,6 +162,27 @@ def test_modules_contain_no_todo_markers() -> None:
     assert found == []
 
 
+def product_source() -> str:
+    paths = [path for path in modules() if path.parts[0] in {"client", "cluster"}]
+    return "\n".join((ROOT / path).read_text("utf-8") for path in paths)
+
+
+def test_patterns_do_not_end_in_dollar_sign() -> None:
+    """Python's dollar sign also matches before a final newline."""
+    pattern = r'(?:pattern=|re\.(?:compile|match|search)\()\w*".*\$"(?!, re\.MULTILINE)'
+    assert re.findall(pattern, product_source()) == []
+
+
+def test_exact_class_checks_name_no_struct_with_subclasses() -> None:
+    """Such a check misses the subclasses, such as ``LongPoll`` and ``ClaimReplayed``."""
+    source = product_source()
+    parents = set(re.findall(r"^class \w+\((?:\w+\.)?(\w+), frozen=True", source, re.MULTILINE))
+    checked = re.findall(r"type\([\w.\[\]-]+\) (?:is not|is|==|!=) (?:\w+\.)?(\w+)", source)
+    assert {"Claim", "Claimed"} <= parents
+    assert "Modify" in checked
+    assert parents.intersection(checked) == set()
+
+
 def test_modules_have_docstrings() -> None:
     silent = [
         str(path)

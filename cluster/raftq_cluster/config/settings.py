@@ -196,7 +196,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     authorize: Annotated[
         str,
         Meta(
-            pattern=f"^(opa:https?://([^/]*@)?{_HOST_AND_PORT})?$",
+            pattern=rf"^(opa:https?://([^/]*@)?{_HOST_AND_PORT})?\Z",
             description="Open Policy Agent that decides requests that the tokens file does not allow",
             extra={"metavar": "opa:URL"},
         ),
@@ -204,7 +204,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     node_id: Annotated[
         _Name,
         Meta(
-            pattern=f"^({NODE_ID})?$",
+            pattern=rf"^({NODE_ID})?\Z",
             description="name of this node; stored in the data directory at the first start",
         ),
     ] = ""
@@ -235,7 +235,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     ] = ""
     postgres_schema: Annotated[
         _Name,
-        Meta(pattern="^[a-z_][a-z0-9_]{0,49}$", description="schema of raftq's tables"),
+        Meta(pattern=r"^[a-z_][a-z0-9_]{0,49}\Z", description="schema of raftq's tables"),
     ] = "raftq"
     postgres_poll: Annotated[
         bool,
@@ -349,7 +349,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     sqs_origin: Annotated[
         str,
         Meta(
-            pattern=f"^(https?://{_HOST_AND_PORT}/?)?$",
+            pattern=rf"^(https?://{_HOST_AND_PORT}/?)?\Z",
             description="start of the queue URLs that the SQS API returns; default: from the request's Host header",
             extra={"metavar": "URL"},
         ),

@@ -129,7 +129,7 @@ INSERT = op.Insert("/q", "a")
         *[inserting(INSERT._replace(optional=fields)) for fields in ((-1,), (0, 0, "{}"), (0,) * 99)],
         op.Configure(None, "", "/q", op.Settings(lease_ms=0)),
         op.Configure(None, "", "/q", op.Settings(order="sideways")),
-        op.ChangeSettings(None, "", "/q", op.Settings(), ["pattern"]),
+        *[op.ChangeSettings(None, "", "/q", op.Settings(), [name]) for name in ("pattern", "paused\n")],
         (op.CONFIGURE, None, ""), (op.COLLECT, "/q"), op.Collect("/q", -1), op.CollectDocs("/ns", 1, 2),
         op.Renew(None, "", [op.Target("a", -MAX_NUMBER - 1)], 1), op.Renew(None, "", [], 0),
         (dialect.SETTLE, None, dialect.ACK, "/q", 1, 0, 0),

@@ -326,3 +326,17 @@ def test_signature_of_changes_with_file_owner(field):
     before = signature_of(path)
     setattr(path.stat(), field, 1_000)
     assert signature_of(path) != before
+
+
+@pytest.mark.parametrize(
+    ("name", "raw"),
+    [
+        ("node_id", "n1"),
+        ("postgres_schema", "raftq"),
+        ("authorize", "opa:http://localhost:8181"),
+        ("sqs_origin", "https://queues.example"),
+    ],
+)
+def test_load_rejects_value_with_final_newline(tmp_path, name, raw):
+    sentence = refusal(tmp_path, **{name: f"{raw}\n"})
+    assert sentence.startswith(f"{OPTIONS_BY_PUBLIC_NAME[name].flag}: ")

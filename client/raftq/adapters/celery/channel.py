@@ -258,7 +258,7 @@ class Channel(virtual.Channel):
         router = self.exchange_types[self._exchange_type(exchange, rows)]
         # In a topic exchange, a binding without a pattern would match every message.
         routes = [
-            (row.routing_key, row.pattern or f"{re.escape(row.routing_key)}$", row.queue)
+            (row.routing_key, row.pattern or rf"{re.escape(row.routing_key)}\Z", row.queue)
             for row in rows
         ]
         names = router.lookup(routes, exchange, routing_key, None)
