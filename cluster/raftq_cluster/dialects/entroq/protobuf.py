@@ -5,7 +5,6 @@ require a particular version of the ``protobuf`` package. ``json_format`` is not
 as ``1.0``, and refuses numbers and strings that a task's value can contain.
 """
 
-from ctypes import c_int32
 from functools import cache
 from math import isfinite
 from pathlib import Path
@@ -17,7 +16,7 @@ from google.protobuf.message import DecodeError
 from msgspec import Raw
 
 from raftq.wire.formats import encode
-from raftq_cluster.dialects.entroq.protojson import MAX_MESSAGES, MAX_TEXTS
+from raftq_cluster.dialects.entroq.protojson import INT32_MAX, MAX_MESSAGES, MAX_TEXTS
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 Json: TypeAlias = dict[str, Any]
@@ -205,8 +204,8 @@ def _scalar(field: Any, item: Any) -> Any:
         case field.TYPE_ENUM:
             return field.enum_type.values_by_name[item].number
         case field.TYPE_INT32:
-            # Truncate a counter that has outgrown the field, as a protobuf reader would.
-            return c_int32(int(item)).value
+            # A counter can outgrow the field. ``protojson.version`` refuses a version that may have been capped.
+            return min(int(item), INT32_MAX)
         case field.TYPE_INT64:
             return int(item)
     return item

@@ -87,6 +87,15 @@ def int64(item: Any, path: str) -> int:
     return _integer(item, path, INT64_MAX)
 
 
+def version(item: Any, path: str) -> int:
+    """Read the version of a task or doc. Refuse ``INT32_MAX`` too, because gRPC shows it for all higher versions."""
+    if int64(item, path) >= INT32_MAX:
+        raise _invalid(
+            path, "too high for EntroQ's protocol, which has 32 bits; use raftq's own API"
+        )
+    return int32(item, path)
+
+
 def flag(item: Any, path: str) -> bool:
     """Read a bool. In a query string it is text, but a JSON string such as ``"true"`` is refused."""
     value = _scalar(item, path)
@@ -162,6 +171,7 @@ def _invalid(path: str, reason: str) -> Refusal:
 _TEXT: Final = (text, "")
 _INT32: Final = (int32, 0)
 _INT64: Final = (int64, 0)
+_VERSION: Final = (version, 0)
 _FLAG: Final = (flag, False)
 _VALUE: Final = (json_value, None)
 _TEXTS: Final[tuple[Reader, Any]] = (list_reader(text, MAX_TEXTS), [])
@@ -175,7 +185,7 @@ def _optional(message_type: MessageType) -> tuple[Reader, Any]:
     return message_reader(message_type), None
 
 
-TASK_ID: Final = MessageType(id=_TEXT, version=_INT32, queue=_TEXT)
+TASK_ID: Final = MessageType(id=_TEXT, version=_VERSION, queue=_TEXT)
 TASK_DATA: Final = MessageType(
     queue=_TEXT, at_ms=_INT64, by_ms=_INT64, value=_VALUE, id=_TEXT, attempt=_INT32, err=_TEXT
 )
@@ -184,7 +194,7 @@ TASK_CHANGE: Final = MessageType(
 )
 # ``key`` is None if it is missing, because the empty string is a valid key.
 DOC_ID: Final = MessageType(
-    namespace=_TEXT, id=_TEXT, key=(text, None), secondary_key=_TEXT, version=_INT32
+    namespace=_TEXT, id=_TEXT, key=(text, None), secondary_key=_TEXT, version=_VERSION
 )
 DOC_DATA: Final = MessageType(
     namespace=_TEXT, id=_TEXT, key=_TEXT, secondary_key=_TEXT, content=_VALUE, at_ms=_INT64,
