@@ -1,7 +1,7 @@
 """Swarm tests of the state machine (Groce et al., "Swarm Testing", ISSTA 2012). Run them with ``scripts/swarm``.
 
 An episode enables a small random subset of the features, over very few queues and ids, so that rare combinations occur
-within a few dozen log entries.
+within a few dozen log entries. Some episodes start from a store whose counters are just below 2**31 or 2**32.
 
 - ``steps``: what an episode consists of.
 - ``generator``: draws steps from the declarations in ``core``.

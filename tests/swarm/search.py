@@ -6,9 +6,10 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from tests.support.record_fields import field_defaults, field_values, is_record
+from tests.support.state_machine.old_store import OLD_COUNTS
 from tests.swarm.episode import Episode
 from tests.swarm.generator import Generator
-from tests.swarm.steps import Entry, PartSize, Restore, Step, ViolationError, describe
+from tests.swarm.steps import Entry, OldStore, PartSize, Restore, Step, ViolationError, describe
 
 
 class Failure(NamedTuple):
@@ -44,7 +45,9 @@ def run_steps(steps: Iterable[Step], episode: Episode | None = None) -> Failure 
 def run_seed(seed: int, episode: Episode | None = None) -> Failure | None:
     """Generate and run the episode of a seed. With a negative seed, values are uploaded in parts, like large ones."""
     episode = episode or Episode()
-    first = [PartSize((2, 5, 20)[seed // 3 % 3])] if seed < 0 else []
+    first: list[Step] = [PartSize((2, 5, 20)[seed // 3 % 3])] if seed < 0 else []
+    if seed % 29 == 24:
+        first.append(OldStore(OLD_COUNTS[seed // 58 % 2]))
     steps = Generator(abs(seed), episode.primary).steps()
     if seed % 7 == 2:
         steps = _restore_before_each_operation(steps)

@@ -49,6 +49,12 @@ class Backup(NamedTuple):
     forgery: int = 0
 
 
+class OldStore(NamedTuple):
+    """Start from a store whose counters have this value; see ``old_machine``. No entry may precede this step."""
+
+    counters: int
+
+
 class Outage(NamedTuple):
     """Tell the machines that a new leader was elected."""
 
@@ -84,6 +90,7 @@ Step = (
     | ConcurrentSnapshot
     | Migrate
     | Backup
+    | OldStore
     | Outage
     | UseDisk
     | ChunkSize

@@ -61,7 +61,8 @@ class SearchRequest(Selection):
     since: TimeMs = 0
     until: TimeMs = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
-    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}--?[0-9]{1,18})?\Z")] = ""
+    # The second number can have 19 digits, but must fit into the 64 bits of a database column.
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}--?[0-8]?[0-9]{1,18})?\Z")] = ""
 
 
 class Attempt(Reply, kw_only=True, omit_defaults=True):

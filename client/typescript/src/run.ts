@@ -15,6 +15,7 @@ import { uploadTimeMs } from "./transport.ts";
 import type { Handler, RunningJob, WorkOptions } from "./types.ts";
 import type * as wire from "./wire.ts";
 
+const MAX_ATTEMPT = 2 ** 31 - 1; // the highest `attempt` that a node accepts
 const MAX_PROGRESS_BYTES = 300;
 const MAX_STREAM_BYTES = 16 * 2 ** 20;
 const EVENT_BYTES = 33; // what a chunk counts in a stream besides its value
@@ -352,7 +353,8 @@ export class Run {
     if (this.#isLastAttempt(error)) return { completions: [{ ...target, error: errorText(error), error_code: code }] };
     const { backoff } = this.#services.options;
     const delayMs = (error instanceof RetryError ? error.delayMs : undefined) ?? retryDelayMs(attempt, backoff);
-    return { changes: [{ ...target, attempt: attempt + 1, err: errorText(error), delay_ms: wholeMs(delayMs) }] };
+    const failures = Math.min(attempt + 1, MAX_ATTEMPT);
+    return { changes: [{ ...target, attempt: failures, err: errorText(error), delay_ms: wholeMs(delayMs) }] };
   }
 
   // Timers, which last until the commit

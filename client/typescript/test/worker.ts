@@ -80,6 +80,17 @@ export function workerTests(port: number): void {
     await assert.rejects(job.result(), { message: /^.*AggregateError; .*refused ::1; .*refused 127.0.0.1\n/ });
   });
 
+  test("a retry leaves the highest attempt as it is", async () => {
+    const [queue, attempt] = [newQueue(), 2 ** 31 - 1];
+    const job = await client.enqueue(queue, {}, kept);
+    const { id, version } = await taskOf(job);
+    await client.request("POST", "/v1/modify", { changes: [{ id, version, attempt }] });
+    startWorker(client, queue, () => Promise.reject(new Error("no ink")), { attempts: 0, backoff: [60_000] });
+    await until(async () => Boolean((await job.status()).error));
+    const status = await job.status();
+    assert.deepEqual([status.state, status.attempt], ["retrying", attempt]);
+  });
+
   test("the log tells a retry from the last attempt", async () => {
     const { job, warnings } = await runOne(() => Promise.reject(new RetryError("no\nink")), { attempts: 2 });
     await reaches(job, "failed");

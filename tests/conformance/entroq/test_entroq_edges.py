@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from tests.conformance.entroq.task_requests import PROTOCOLS, put
 from tests.support.in_process.http_node import serving
-from tests.support.in_process.node import START_MS
+from tests.support.in_process.node import MEMORY, START_MS
 from tests.support.protocols.entroq_peer import Entroq, doc_id, entroq, task_id
+from tests.support.state_machine.old_store import OLD_COUNTS, old_machine
 
 pytestmark = [pytest.mark.asyncio, PROTOCOLS]
 YEAR_MS = 365 * 86_400_000
@@ -208,3 +209,17 @@ async def test_42_and_46_doc_collision_aborts_whole_modify(
         assert await eq.tasks(queue="/new") == []
         await eq.modify(deletes=[task_id(other)])  # as a client does that skips what collides
         assert [item["content"] for item in await eq.docs()] == ["kept"]
+
+
+@pytest.mark.parametrize("store", [MEMORY], indirect=True)
+async def test_modify_refuses_version_beyond_32_bits(protocol: int) -> None:
+    for count in OLD_COUNTS:
+        state = old_machine(count + 1, START_MS)
+        async with serving(state=state) as node, entroq(node, protocol) as eq:
+            task = await eq.try_claim("/a")
+            (doc,) = (await eq.modify(docInserts=[eq.doc()]))["insertedDocs"]
+            assert min(task["version"], task["claims"], doc["version"]) >= 2**31 - 1
+            assert "has 32 bits" in await eq.invalid(deletes=[task_id(task)])
+            assert "has 32 bits" in await eq.invalid(docDeletes=[doc_id(doc)])
+            (new,) = (await eq.modify(inserts=[eq.insert("/q")]))["inserted"]
+            await eq.modify(deletes=[task_id(new)])

@@ -21,8 +21,10 @@ from msgspec import Raw
 from tests.conformance.entroq import test_entroq_docs, test_entroq_edges, test_entroq_tasks
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, serving
+from tests.support.in_process.node import START_MS
 from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
 from tests.support.reference_cycles import no_cyclic_garbage
+from tests.support.state_machine.old_store import old_machine
 
 from raftq import AsyncClient
 from raftq.wire.formats import MAX_NESTING
@@ -319,18 +321,18 @@ def test_write_encodes_lone_surrogates_and_oversized_counters() -> None:
     written = protobuf.write("Task", {"value": {"\ud800": "é\ud800"}, "version": 2**31})
     assert json_format.MessageToDict(message("Task").FromString(written)) == {
         "value": {"?": "é?"},
-        "version": -(2**31),
+        "version": 2**31 - 1,
     }
 
 
 @pytest.mark.asyncio
 async def test_grpc_claim_dead_letters_a_value_that_the_client_cannot_receive() -> None:
     async with (
-        serving() as node,
+        serving(state=old_machine(2**32, START_MS)) as node,
         connected(node) as channel,
         AsyncClient("http://{}:{}".format(*node.server.address)) as client,
     ):
-        await client.put("/q", "x" * 2**22)
+        await client.put("/q", "x" * 2**22, id="beyond-32-bits")
         assert not (await call(channel, "TryClaim", claim())).HasField("task")
         (dead,) = await client.tasks("/q/err", omit_values=True)
     assert "that a gRPC client receives" in dead.err

@@ -9,7 +9,8 @@ from base64 import b64decode
 
 import pytest
 from tests.support.in_process.http_node import Answer, Node, Peer, serving
-from tests.support.in_process.node import ANSWER_S
+from tests.support.in_process.node import ANSWER_S, MEMORY, START_MS
+from tests.support.state_machine.old_store import OLD_COUNTS, old_machine
 
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator
@@ -304,3 +305,14 @@ async def test_t17_http_and_tcp_share_queues() -> None:
     assert b64decode(json.loads(by_http.body)["body"]) == b"by tcp"
     assert acked == b"3 acked q 2\n"
     assert last.status == 200
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("store", [MEMORY], indirect=True)
+@pytest.mark.parametrize("count", OLD_COUNTS)
+async def test_acknowledge_accepts_serials_beyond_32_bits(count: int) -> None:
+    async with serving(state=old_machine(count, START_MS)) as node, node.peer() as peer:
+        for serial in range(count, count + 4):
+            await enqueue(peer, b"x")
+            assert serial_of(await dequeue(peer)) == serial
+            assert (await acknowledge(peer, serial)).status == 200

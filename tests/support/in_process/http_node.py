@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from raftq_cluster import dialects
 from raftq_cluster.auth.store import TokenStore
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.service.limits import Limits
@@ -164,11 +165,12 @@ async def serving(
     tokens: TokenStore | None = None,
     tls: ssl.SSLContext | None = None,
     sqs_origin: str = "",
+    state: Machine | None = None,
 ) -> AsyncIterator[Node]:
     """Start a node, and stop it on exit."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
-    async with running(clock, limits=limits, tokens=tokens) as node:
+    async with running(clock, limits=limits, tokens=tokens, state=state) as node:
         server = http_server(
             node.authenticator,
             tls=context,

@@ -19,6 +19,7 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.server import HttpServer
@@ -27,6 +28,7 @@ from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
+from tests.support.in_process.initial_state import write_to_database, write_to_disk
 from tests.support.in_process.shard_pair import asked_elsewhere
 from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import fresh_schema, shared_server
@@ -91,9 +93,13 @@ async def running(
     ids: Callable[[], str] | None = None,
     tokens: TokenStore | None = None,
     memory: Callable[[], Backend] | None = None,
+    state: Machine | None = None,
 ) -> AsyncIterator[RunningNode]:
-    """Run a node over the current store. ``memory`` replaces the default backend of the store ``MEMORY``."""
-    async with _opened_store(clock, memory) as backend:
+    """Run a node over the current store.
+
+    ``memory`` replaces the default backend of the store ``MEMORY``. The store starts with ``state``, or else empty.
+    """
+    async with _opened_store(clock, memory, state) as backend:
         service = Service(backend, limits, ids)
         await service.start()
         async with _entry_service(service, clock) as entry_service:
@@ -164,18 +170,22 @@ async def _entry_service(service: Service, clock: Callable[[], int]) -> AsyncIte
 
 @asynccontextmanager
 async def _opened_store(
-    clock: Callable[[], int], memory: Callable[[], Backend] | None
+    clock: Callable[[], int], memory: Callable[[], Backend] | None, state: Machine | None
 ) -> AsyncIterator[Backend]:
     """Yield an unstarted backend for the current store. ``memory``, if given, creates the in-memory backend."""
     store = _current[-1]
     if store == POSTGRES:
         async with fresh_schema(shared_server()) as database:
+            if state is not None:
+                await write_to_database(database, state)
             yield postgres_backend(database, spills_all=True, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
-        yield RaftNode(
-            VirtualDisk(), clocks=_DerivedClocks(clock), node_id=NODE_ID, spill=SPILL_ALL
-        ).backend
+        disk = VirtualDisk()
+        if state is not None:
+            await write_to_disk(disk, NODE_ID, state)
+        yield RaftNode(disk, clocks=_DerivedClocks(clock), node_id=NODE_ID, spill=SPILL_ALL).backend
     elif store == CLUSTER:
+        assert state is None, "a cluster of three nodes starts empty"
         cluster = RaftCluster(clock=clock, spill=SPILL_ALL)
         yield await cluster.form_around(NODE_ID, 3)
         del cluster.backends[NODE_ID]  # the caller has already stopped this backend
@@ -183,7 +193,10 @@ async def _opened_store(
     elif memory is not None:
         yield memory()
     else:
-        yield _CheckingBackend(clock=clock, node_id=NODE_ID, seed=1)
+        backend = _CheckingBackend(clock=clock, node_id=NODE_ID, seed=1)
+        if state is not None:
+            backend._machine = state
+        yield backend
 
 
 class _CheckingBackend(MemoryBackend):

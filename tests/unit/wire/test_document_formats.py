@@ -42,7 +42,7 @@ def test_decode_applies_defaults() -> None:
         ({"inserts": [INSERT, {"queue": ""}]}, "inserts[1].queue"),
         ({"inserts": [{}]}, "inserts[0]"),
         ({"changes": [{"id": "x", "version": -1}]}, "changes[0].version"),
-        ({"changes": [{"id": "x", "version": 2**31}]}, "changes[0].version"),
+        ({"changes": [{"id": "x", "version": 2**53 + 1}]}, "changes[0].version"),
         ({"changes": [{"id": "x", "version": 1.5}]}, "changes[0].version"),
         ({"changes": [{"id": "x", "version": "1"}]}, "changes[0].version"),
         ({"changes": [{"id": "x", "version": True}]}, "changes[0].version"),

@@ -15,7 +15,7 @@ from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
 from raftq_cluster.service.protocol.jobs import without_outcome
 
-IMPOSSIBLE_VERSION: Final = 2**31 - 1
+IMPOSSIBLE_VERSION: Final = wire.MAX_COUNTER
 _PROXY: Final = ".proxy"
 _MAX_CLAIMANT_BYTES: Final = 64
 _STATE_TEXTS: Final = {

@@ -60,6 +60,16 @@ async def test_forced_cluster_keeps_tasks_and_accepts_writes_and_members(three):
     assert len(tasks_of(three, "n3")) == 7
 
 
+async def test_forced_cluster_replicates_indexes_and_terms_beyond_32_bits(one):
+    survivor = await lose_all_but(one, "n1")
+    survivor.state.machine.index = survivor.state.index = 2**32 - 2
+    await start_new_cluster(one, survivor._replace(term=2**32 - 1))
+    await one.join("n2", through="n1")
+    await one.do("n2", put("new"))
+    assert len(await one.digests()) == 1
+    assert one.backends["n2"].status().index > 2**32
+
+
 async def test_forced_cluster_keeps_bans(one):
     await one.backends["n1"].change_members(BanMember("n9", undo=False))
     survivor = await lose_all_but(one, "n1")
