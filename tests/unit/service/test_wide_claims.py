@@ -37,5 +37,6 @@ async def test_waiting_claim_is_logged_with_compressed_queues(node):
     node.insert("x", queue=queues[7])
     assert waiter.ids == ["x"]
     logged = encode_segment(node.backend.claims()[-1:])
-    assert len(logged) < 0.1 * len("".join(queues))
+    # A job of an idle worker logs two such claims: one gets the job, and the other begins the next wait.
+    assert len(logged) < 0.04 * len("".join(queues))
     assert decode_segment(logged)[0].queues == queues
