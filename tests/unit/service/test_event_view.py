@@ -27,7 +27,9 @@ class Node:
     """A feed, and what was put into it."""
 
     def __init__(self) -> None:
-        self.feed = EventFeed(Quotas(Limits()).readers, History(MemoryBackend()))
+        self.feed = EventFeed(
+            Quotas(Limits()).readers, History(MemoryBackend()), lambda _keys: None
+        )
         self.now_ms = 1_000_000
         self.index = 0
         self.told: list[str] = []
