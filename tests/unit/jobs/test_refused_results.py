@@ -49,3 +49,22 @@ async def test_follow_up_that_full_queue_refuses_counts_as_attempt(app, client, 
         await clock.advance(30_000)  # for a commit that still waits
     status = await handle.astatus()
     assert (status.state, status.attempt) == ("failed", 1)
+
+
+async def test_full_store_drains_although_refused_results_fill_all_slots(
+    app, queue, client, clock, monkeypatch
+):
+    """If a job kept its lease and its slot until its result had room, the jobs that free the space would never run."""
+
+    @app.job(keep="1h")
+    async def render(page: str) -> str:
+        return "" if page else "x" * 200_000
+
+    monkeypatch.setattr(queue._node._service, "limits", Limits(max_stored_bytes=10_000_000))
+    refused = [await render.aenqueue("") for _ in range(2)]
+    for _ in range(20):
+        await render.options(keep=0, delay="1s").aenqueue("x" * 100_000)
+    monkeypatch.setattr(queue._node._service, "limits", Limits(max_stored_bytes=800_000))
+    async with serving(app.worker(client=client, concurrency=2)):
+        await clock.advance(120_000)
+    assert [(await job.astatus()).state for job in refused] == ["finished"] * 2
