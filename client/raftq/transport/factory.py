@@ -36,17 +36,20 @@ def open_transport(
     addresses, credentials = resolve_target(urls, credentials)
     secret_of(credentials)  # report an unusable token now, not at the first call
     detector = FailureDetector() if len(addresses) > 1 else None
-    channels = [_create_channel(address, credentials, detector) for address in addresses]
+    channels = [_create_channel(address, addresses, credentials, detector) for address in addresses]
     return Failover(channels, timeouts=timeouts)
 
 
 def _create_channel(
-    address: Address, credentials: Credentials, detector: FailureDetector | None
+    address: Address,
+    addresses: tuple[Address, ...],
+    credentials: Credentials,
+    detector: FailureDetector | None,
 ) -> Channel:
     if address.scheme in ("http", "https"):
         from raftq.transport.http import HttpChannel  # noqa: PLC0415 - aiohttp is slow to import
 
-        return HttpChannel(address, credentials, detector=detector)
+        return HttpChannel(address, credentials, detector=detector, addresses=addresses)
     from raftq.transport.text import TextChannel  # noqa: PLC0415 - only one of the two is needed
 
     return TextChannel(address, credentials, detector=detector)

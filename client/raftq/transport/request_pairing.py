@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from msgspec import UNSET, Raw, Struct, UnsetType
 
-from raftq.errors import ProtocolError, RaftqError, error_of, is_definitive
+from raftq.errors import ProtocolError, RaftqError, TooLarge, error_of, is_definitive
 from raftq.wire.documents import ClaimRequest, ProblemDetails
 from raftq.wire.formats import MalformedError, decode, encode
 
@@ -95,9 +95,8 @@ class RequestPairing:
         except MalformedError:
             index, reply = 0, _Reply()
         except RaftqError as error:
-            if is_definitive(
-                error
-            ):  # such as an invalid field, which concerns only one of the calls
+            # An invalid field concerns only one of the calls, and each alone may be small enough for a proxy.
+            if is_definitive(error) or isinstance(error, TooLarge):
                 return {"modify": None, "claim": None}
             return {"modify": error, "claim": copy(error)}
         return {

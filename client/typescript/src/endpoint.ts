@@ -13,6 +13,8 @@ const IDLE_MS = 50_000; // a node closes an idle connection after 75 s, and many
 
 type Request = { method: string; path: string; body?: string; headers?: Record<string, string>; isLongPoll?: boolean };
 type Response = { status: number; headers: http.IncomingHttpHeaders; text: string };
+/** Whether a node has responded at any URL of a client, which proves that the URLs are right. */
+type Contact = { isMade: boolean };
 
 export class Endpoint {
   readonly url: string;
@@ -24,8 +26,10 @@ export class Endpoint {
   #ping?: Promise<void>;
   #pingTimeoutMs = PING_MS;
   #respondedAt = 0;
+  readonly #contact: Contact;
 
-  constructor(url: string, tls: ClientOptions["tls"]) {
+  constructor(url: string, tls: ClientOptions["tls"], contact: Contact) {
+    this.#contact = contact;
     // The message omits the URL, which may contain a secret.
     if (!/^https?:\/\/[^@?#]+$/.test(url) || !URL.canParse(url))
       throw new TypeError(
@@ -76,11 +80,13 @@ export class Endpoint {
       throw new RaftqError(problem.code, detail, { retryable: problem.retryable, maybeApplied, problem });
     }
     // A proxy has responded, perhaps after passing the request on.
+    // Traefik answers 404 until it has loaded its routes. But so does the server behind a wrong URL, permanently.
+    const mayBeRestarting = status === 404 && this.#contact.isMade;
     throw new RaftqError(
       status === 413 ? "too_large" : "protocol_error",
       `${this.url} responded with ${status} (${type})`,
       {
-        retryable: status >= 500 || status === 429,
+        retryable: status >= 500 || status === 408 || status === 429 || mayBeRestarting,
         maybeApplied: status >= 500 || status < 300,
       },
     );
@@ -95,6 +101,7 @@ export class Endpoint {
         response.on("end", () => {
           signal.removeEventListener("abort", abort);
           this.#respondedAt = performance.now();
+          this.#contact.isMade ||= "x-raftq-node" in response.headers;
           resolve({ status: response.statusCode!, headers: response.headers, text });
         });
       });

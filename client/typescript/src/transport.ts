@@ -56,7 +56,10 @@ export class Transport {
     if (!urls?.length) throw new TypeError("the client needs the URL of at least one node");
     // As in Python, only the first URL needs its scheme.
     const scheme = /\w+:\/\//.exec(urls[0]!)?.[0] ?? "";
-    this.#nodes = urls.map((url) => new Endpoint((url.includes("://") ? "" : scheme) + url.trim(), options.tls));
+    const contact = { isMade: false };
+    this.#nodes = urls.map(
+      (url) => new Endpoint((url.includes("://") ? "" : scheme) + url.trim(), options.tls, contact),
+    );
     this.#options = options;
     this.timeoutMs = options.timeoutMs ?? 5_000;
   }

@@ -22,6 +22,7 @@ import type * as wire from "./wire.ts";
 const MAX_CLAIM = 100;
 const MAX_BATCHED_BYTES = 8 * 1024; // so that a full batch does not wait behind large requests
 const CLEANUP_MS = 1_000; // after the drain, for aborted handlers to end
+const WITHDRAW_MS = 1_000; // for the reply to a claim that `forget` has ended
 const SUSPECT_EXPIRED_LEASES = 2;
 
 const workers = new Set<Worker>();
@@ -109,20 +110,31 @@ export class Worker {
   async #claim(limit: number, signal: AbortSignal): Promise<wire.Task[]> {
     const claim = { claimant: this.#claimant, queues: [this.#queue], limit, lease_ms: wholeMs(this.#options.leaseMs) };
     const idempotencyKey = randomId();
+    const connection = new AbortController();
+    const request = { ...claim, wait_ms: LONG_POLL_MS };
+    const poll = this.#post<wire.ClaimReply>("/v1/claim", request, connection.signal, idempotencyKey);
     try {
-      const poll = { ...claim, wait_ms: LONG_POLL_MS };
-      return (await this.#post<wire.ClaimReply>("/v1/claim", poll, signal, idempotencyKey)).tasks;
+      return (await abortable(poll, signal)).tasks;
     } catch (error) {
       if (signal.aborted) {
-        // The aborted claim may just have been granted. Its key returns those jobs, which would wait for their leases.
-        const replay = { ...claim, wait_ms: 1 };
-        const reply = this.#transport.call<wire.ClaimReply>("POST", "/v1/claim", replay, { idempotencyKey });
-        return (await reply.catch(() => ({ tasks: [] }))).tasks;
+        const withdrawn = this.#withdraw(claim, idempotencyKey, poll).finally(() => connection.abort());
+        return withdrawn.catch(() => []);
       }
       if (!hasCode(error, "store_full")) throw error;
       await sleep(1_000, this.#options.stop);
       return [];
     }
+  }
+
+  /** Ends a waiting claim, and returns the jobs that it got, which would otherwise wait for their leases. */
+  async #withdraw(claim: object, idempotencyKey: string, poll: Promise<wire.ClaimReply>): Promise<wire.Task[]> {
+    // The reply may have been lost. The key returns its jobs, so use it before `forget` deletes it.
+    const replay = { ...claim, wait_ms: 1 };
+    const { tasks } = await this.#transport.call<wire.ClaimReply>("POST", "/v1/claim", replay, { idempotencyKey });
+    if (tasks.length) return tasks;
+    // Closing the connection is not enough, because a proxy such as HAProxy keeps its request to the node open.
+    await this.#transport.call("POST", "/v1/forget", { keys: [idempotencyKey] });
+    return (await abortable(poll, AbortSignal.timeout(WITHDRAW_MS))).tasks;
   }
 
   #start(task: wire.Task): void {

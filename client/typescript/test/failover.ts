@@ -149,6 +149,17 @@ export function failoverTests(port: number): void {
     assert.deepEqual(events, ["start", "lease_lost", "start"]);
   });
 
+  // HAProxy 2.6 in HTTP mode keeps the request to the node open when its client hangs up.
+  test("a stopped worker takes no job although a proxy keeps its claim open", async () => {
+    const queue = newQueue();
+    const proxy = await startProxy(port, "ignores hang-ups");
+    const worker = startWorker(new Client(proxy.url, patient), queue, () => {});
+    await until(async () => JSON.stringify(await direct.request("GET", "/v1/workers", {})).includes(`"${queue}"`));
+    await worker.stop();
+    const job = await direct.enqueue(queue, {});
+    assert.equal((await job.status()).state, "waiting");
+  });
+
   test("a stopping worker releases a job whose claim it has not seen", async () => {
     const queue = newQueue();
     const proxy = await startProxy(port, "withholds a reply");

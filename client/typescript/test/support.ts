@@ -79,7 +79,7 @@ export function startWorker(client: Client, queue: string, handler: Handler, opt
   return { stop, warnings };
 }
 
-type Fault = "down" | "silent" | "loses replies" | "withholds a reply" | "crashes before a reply";
+type Fault = "down" | "silent" | "loses replies" | "withholds a reply" | "crashes before a reply" | "ignores hang-ups";
 
 /** Stands in for a node. The faults of replies apply only to POST requests, after the node has applied them. */
 export async function startProxy(port: number, fault?: Fault) {
@@ -98,7 +98,7 @@ export async function startProxy(port: number, fault?: Fault) {
     const node = net.connect(port, "127.0.0.1");
     let request = "";
     sockets.add(client);
-    client.on("error", () => {}).on("close", () => node.destroy());
+    client.on("error", () => {}).on("close", () => (fault === "ignores hang-ups" ? node.unref() : node.destroy()));
     node.on("error", () => {}).on("close", () => client.end());
     client.on("data", (data) => {
       const head = /^(GET|POST) \S+/.exec(String(data));
@@ -106,7 +106,7 @@ export async function startProxy(port: number, fault?: Fault) {
       if (fault !== "silent") node.write(data);
     });
     node.on("data", (data) => {
-      if (!fault || request.startsWith("GET")) return client.write(data);
+      if (!fault || fault === "ignores hang-ups" || request.startsWith("GET")) return client.write(data);
       proxy.droppedReplies++;
       node.pause();
       if (fault === "crashes before a reply") server.close();

@@ -147,3 +147,22 @@ test("a long wait does not extend the retries beyond four minutes", async (t) =>
   await assert.rejects(call, { code: "outcome_unknown" });
   assert.equal(posts, 2);
 });
+
+test("a proxy's 404 is retried only once a node has responded, and its 408 always", async () => {
+  const statuses = [408, 404, 200, 404, 200];
+  const url = await serve((response) => {
+    const status = statuses.shift()!;
+    response.writeHead(status, status === 200 ? { "x-raftq-node": "n1" } : {}).end("7");
+  });
+  const transport = new Transport([url], { timeoutMs: 60_000 });
+  await assert.rejects(transport.call("POST", "/"), { message: /404/, retryable: false, maybeApplied: false });
+  assert.deepEqual([await transport.call("POST", "/"), await transport.call("POST", "/")], [7, 7]);
+});
+
+test("a worker's request that a proxy keeps refusing is reported, and retried", async () => {
+  const outages: Error[] = [];
+  const url = await serve((response) => response.writeHead(outages.length ? 200 : 500).end("7"));
+  const transport = new Transport([url], { timeoutMs: 200 });
+  assert.equal(await transport.persist("POST", "/", {}, {}, (error) => outages.push(error)), 7);
+  assert.equal(outages.length, 1);
+});
