@@ -11,10 +11,10 @@ from typing import Final
 from urllib.request import Request, urlopen
 
 from raftq import Client, Insert
-from tests.e2e.event_streams.proxies import SETTINGS, proxy
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.load_balancer import SharedAddress
 from tests.support.processes.node import REPOSITORY
+from tests.support.processes.proxies import Proxy
 
 TOOLS: Final = REPOSITORY / ".venv-streams"
 READERS: Final = Path(__file__).parent
@@ -26,6 +26,7 @@ CLIENTS: Final = {
     "eventsource": ("node", "reader.mjs"),
     "eventsource-client": ("node", "reader.mjs"),
 }
+PROXIES: Final = ("nginx", "haproxy", "caddy")
 SILENCE_S: Final = 6  # httpx gives up after 5 s without data
 CUT_S: Final = 0.5
 EVENTS: Final = "/v1/events?kind=inserted"
@@ -96,7 +97,7 @@ def main() -> int:
         cluster = stack.enter_context(ClusterProcess(folder, 3))
         address = stack.enter_context(SharedAddress(cluster["n1"].http))
         nodes = [node.http for node in cluster.nodes.values()]
-        ways = {name: stack.enter_context(proxy(name, folder, nodes)) for name in SETTINGS}
+        ways = {name: stack.enter_context(Proxy(name, folder, nodes)).url for name in PROXIES}
         ways["direct"] = address.url
         readers = [
             Reader(client, way, ways[way], folder, stack) for client, way in product(CLIENTS, ways)

@@ -3,8 +3,8 @@
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-from tests.e2e.event_streams.proxies import proxy
 from tests.support.processes.node import NodeProcess
+from tests.support.processes.proxies import Proxy
 
 from raftq import Client
 
@@ -15,11 +15,9 @@ def test_event_stream_is_not_buffered_by_nginx(tmp_path: Path) -> None:
     with (
         NodeProcess(tmp_path / "data") as node,
         Client(node.text_url) as client,
-        proxy(
-            "nginx", tmp_path, [node.http]
-        ) as address,  # scripts/e2e event-streams has more of them
+        Proxy("nginx", tmp_path, [node.http]) as proxy,  # scripts/e2e event-streams has more
     ):
-        request = Request(f"{address}/v1/events", headers={"Accept": "text/event-stream"})
+        request = Request(f"{proxy.url}/v1/events", headers={"Accept": "text/event-stream"})
         with urlopen(request, timeout=WAIT_S) as stream:
             assert any(line == b"event: begin\n" for line in stream)
             client.put("/mail", 1)

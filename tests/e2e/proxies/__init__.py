@@ -1,0 +1,1 @@
+"""The suite behind ``scripts/e2e proxies``."""
