@@ -18,7 +18,14 @@ from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.client.sync_client import Client, bridge_of
-from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
+from raftq.errors import (
+    DependencyError,
+    OutcomeUnknown,
+    Overloaded,
+    RaftqError,
+    TooLarge,
+    is_definitive,
+)
 from raftq.jobs import enqueue
 from raftq.jobs.definition import CollectingBatch, JobApp, current_batch, inline_runner
 from raftq.jobs.enqueue import PendingJobs, PreparedJob
@@ -238,8 +245,9 @@ class _Unsent:
             others = await enqueue.without_existing(client, prepared, error)
             self.total -= sum(not job.is_new for job, _ in prepared)
             replacements = [others] if others else []
-        except TooLarge:
-            if len(prepared) == 1:
+        except TooLarge as error:
+            # A proxy's refusal does not disprove an earlier try, whose jobs the halves would enqueue again.
+            if len(prepared) == 1 or (self._idempotency_key and not is_definitive(error)):
                 raise
             half = len(prepared) // 2
             replacements = [prepared[:half], prepared[half:]]

@@ -22,6 +22,7 @@ from raftq import (
     Unavailable,
 )
 from raftq.client.async_client import send_inserts
+from raftq.errors import PROXY_LIMIT
 from raftq.jobs.definition import app_state
 from raftq.jobs.handles import ref_of
 from raftq.testing import InMemoryApp
@@ -223,6 +224,20 @@ def test_enqueue_remaining_after_unknown_outcome_keeps_raising_partial_enqueue(
     with pytest.raises(PartialEnqueueError) as partly:
         enqueue(12)
     jobs.queue.fail_next("modify", Unavailable())
+    with pytest.raises(PartialEnqueueError):
+        partly.value.enqueue_remaining()
+
+
+def test_enqueue_remaining_does_not_split_request_of_unknown_outcome_that_proxy_refuses(
+    jobs: InMemoryApp,
+) -> None:
+    """The halves would have new keys, so their jobs could be enqueued twice."""
+    jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
+    with pytest.raises(PartialEnqueueError) as partly:
+        enqueue(12)
+    refusal = TooLarge("413")
+    refusal.limit_name = PROXY_LIMIT
+    jobs.queue.fail_next("modify", refusal)
     with pytest.raises(PartialEnqueueError):
         partly.value.enqueue_remaining()
 
