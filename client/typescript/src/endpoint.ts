@@ -74,7 +74,8 @@ export class Endpoint {
     const type = headers["content-type"] ?? "no content type";
     if (status === 200 && type.startsWith("application/json")) return parse(text);
     const problem = type.startsWith("application/problem+json") ? (parse(text) as ProblemDetails) : undefined;
-    if (problem?.code) {
+    // Some proxies write problem documents too, but without `retryable`.
+    if (problem?.code && typeof problem.retryable === "boolean") {
       const maybeApplied = status >= 500 && problem.code !== "unavailable";
       const detail = problem.field ? `${problem.detail} (at ${problem.field})` : problem.detail;
       throw new RaftqError(problem.code, detail, { retryable: problem.retryable, maybeApplied, problem });

@@ -166,3 +166,12 @@ test("a worker's request that a proxy keeps refusing is reported, and retried", 
   assert.equal(await transport.persist("POST", "/", {}, {}, (error) => outages.push(error)), 7);
   assert.equal(outages.length, 1);
 });
+
+test("a proxy's own problem document is not taken for a node's verdict", async () => {
+  const statuses = [429, 200];
+  const url = await serve((response) => {
+    if (statuses.shift() === 200) return void response.end("7");
+    response.writeHead(429, { "content-type": "application/problem+json" }).end('{"code": "rate_limited"}');
+  });
+  assert.equal(await new Transport([url], { timeoutMs: 60_000 }).call("POST", "/"), 7);
+});
