@@ -4,7 +4,7 @@ import asyncio
 import time
 from typing import Final, Protocol
 
-from raftq.transport.event_loop import monotonic
+from raftq.wire.real_clock import monotonic
 
 
 class Clock(Protocol):

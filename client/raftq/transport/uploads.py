@@ -10,8 +10,9 @@ from typing import Final
 
 from raftq.errors import ConnectionLost, OutcomeUnknown, Unavailable
 from raftq.transport.api import Channel
-from raftq.transport.event_loop import enter_loop, monotonic
+from raftq.transport.event_loop import enter_loop
 from raftq.transport.failed_attempts import MAX_RETRY_S
+from raftq.wire.real_clock import monotonic
 
 _OTHERS_S: Final = 120.0  # for the 256 MiB that can wait at a node, at about 2 MiB/s
 _BYTES_PER_S: Final = 256 * 2**10

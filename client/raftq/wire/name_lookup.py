@@ -17,12 +17,13 @@ import math
 import os
 import socket
 import threading
-import time
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any, Final
+
+from raftq.wire.real_clock import monotonic
 
 # How long a lookup may take before attempts stop waiting for it. Both times are below the timeouts of the attempts.
 SLOW_S: Final = 1.0
@@ -72,11 +73,11 @@ class _Name:
 
     async def addresses(self, wait_s: float) -> list[Any]:
         if self._lookup is None or self._lookup.done():
-            self._began_at = time.monotonic()
+            self._began_at = monotonic()
             self._lookup = self._start_lookup()
         if self._has_answer():
             wait_s = SLOW_WITH_ANSWER_S
-        if (left_s := self._began_at + wait_s - time.monotonic()) > 0:
+        if (left_s := self._began_at + wait_s - monotonic()) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await asyncio.wrap_future(self._lookup)
@@ -90,7 +91,7 @@ class _Name:
         return answer
 
     def _has_answer(self) -> bool:
-        return time.monotonic() < self._answer_expires_at
+        return monotonic() < self._answer_expires_at
 
     def _start_lookup(self) -> Future[None]:
         lookup = Future[None]()
@@ -104,7 +105,7 @@ class _Name:
             self._answer = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
         except Exception as error:  # noqa: BLE001 - such as UnicodeError, for an empty label
             self._answer = getattr(error, "strerror", None) or str(error)
-        self._answer_expires_at = time.monotonic() + MAX_ANSWER_AGE_S
+        self._answer_expires_at = monotonic() + MAX_ANSWER_AGE_S
         lookup.set_result(None)
 
 

@@ -19,12 +19,12 @@ from raftq.model.tasks import ClaimedTasks, Modified
 from raftq.transport import cluster_ids
 from raftq.transport import failover as failover_module
 from raftq.transport.backoff import Backoff
-from raftq.transport.event_loop import monotonic
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.http import HttpChannel
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls
 from raftq.wire.documents import ClaimRequest, ForgetRequest, ModifyRequest
+from raftq.wire.real_clock import monotonic
 
 DONE = b'{"inserted":[],"changed":[]}'
 AT_ONCE = Backoff(0.0, 0.0)

@@ -1,11 +1,14 @@
 """Lookups that outlive the attempts to connect."""
 
 import os
+import threading
+import time
 import warnings
+from unittest.mock import patch
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S
-from tests.support.slow_resolver import slow_resolver
+from tests.support.slow_resolver import THREAD_NAME, slow_resolver
 
 from raftq.wire import name_lookup
 from raftq.wire.name_lookup import NameLookupError, SlowLookupError, look_up
@@ -58,6 +61,19 @@ async def test_look_up_does_not_use_an_old_answer(resolver, monkeypatch):
     await assert_slow("n1.test")
     resolver.answer()
     await assert_slow("n1.test")
+
+
+async def test_look_up_uses_its_answer_under_freezegun(resolver):
+    """freezegun 1.5.5 fakes ``time.monotonic``, except for a caller that ``threading`` has just started."""
+    real = time.monotonic
+
+    def fake() -> float:
+        return real() + (0 if threading.current_thread().name == THREAD_NAME else 1e9)
+
+    with patch.object(time, "monotonic", fake):
+        await assert_slow("n1.test")
+        resolver.answer()
+        assert await address_of("n1.test") == "127.0.0.1"
 
 
 async def test_look_up_reports_the_failure_of_a_slow_lookup(resolver):
