@@ -78,7 +78,10 @@ class ClusterIds:
             ConnectionLost: the node does not respond.
         """
         if self._channels[index].cluster_id is None:
+            deadline = monotonic() + timeout_s
             await self._fetch_shared(index, min(timeout_s, TIMEOUT_S))
+            if monotonic() >= deadline:  # the process was paused, so the key may have expired
+                raise self._timeout_error(index) from TimeoutError()
         node = self._nodes[index]
         if first is not None and _in_different_clusters(first, node):
             raise OtherCluster(
@@ -135,10 +138,12 @@ class ClusterIds:
                 break
         if not request.done():
             # ``failed_attempts.py`` recognizes a timeout by this cause.
-            address = self._nodes[index].address
-            raise ConnectionLost(f"{address}: no response in time") from TimeoutError()
+            raise self._timeout_error(index) from TimeoutError()
         if (lost := request.result()) is not None:
             raise lost
+
+    def _timeout_error(self, index: int) -> ConnectionLost:
+        return ConnectionLost(f"{self._nodes[index].address}: no response in time")
 
     def _unconnected(self) -> list[int]:
         return [index for index, it in enumerate(self._channels) if it.cluster_id is None]

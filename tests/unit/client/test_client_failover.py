@@ -315,6 +315,23 @@ async def test_failover_sends_no_retry_after_a_pause_during_its_backoff(monkeypa
 
 
 @pytest.mark.asyncio
+async def test_failover_sends_no_retry_after_a_pause_while_it_asks_for_the_cluster(monkeypatch):
+    paused_s = [0.0]
+    for module in ("failover", "cluster_ids"):
+        monkeypatch.setattr(f"raftq.transport.{module}.monotonic", lambda: sum(paused_s))
+
+    def respond_during_pause() -> bytes:
+        paused_s.append(320.0)
+        return b"{}"
+
+    second = FakeChannel(respond_during_pause, DONE)
+    second.cluster_id = None
+    with pytest.raises(raftq.OutcomeUnknown):
+        await modify(FakeChannel(LOST), second, timeout_s=3_600.0)
+    assert second.bodies == [b"{}"]
+
+
+@pytest.mark.asyncio
 async def test_signal_counts_the_retries_of_a_long_wait_from_its_first_request(monkeypatch):
     """Each request of the wait is a call of its own, but all have one key."""
     unread = b'{"id":"w","accepted":true,"state":"unread"}'

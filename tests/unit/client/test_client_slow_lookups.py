@@ -16,7 +16,7 @@ from raftq.cli import invocation
 from raftq.cli.main import root
 from raftq.client import backup
 from raftq.transport import failed_attempts
-from raftq.transport.api import DefaultTimeout
+from raftq.transport.api import RETRY_UNTIL, DefaultTimeout
 from raftq.transport.backoff import Backoff
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.http import HttpChannel
@@ -94,6 +94,16 @@ async def test_failover_extends_only_a_default_timeout_for_a_slow_lookup(
             "time", ClusterRequest(), dict, timeout_s=timeout_s
         )
     assert channel.attempts == attempts
+
+
+async def test_slow_lookup_does_not_extend_the_retries_of_a_key_that_earlier_calls_have_used():
+    failover = Failover([UnresolvedChannel()], timeouts=Timeouts(backoff=Backoff(0.001, 0.001)))
+    token = RETRY_UNTIL.set(0.0)
+    try:
+        with pytest.raises(raftq.ConnectionLost):
+            await failover.call("time", ClusterRequest(), dict, timeout_s=DefaultTimeout(30.0))
+    finally:
+        RETRY_UNTIL.reset(token)
 
 
 async def run_command(*arguments: str) -> None:
