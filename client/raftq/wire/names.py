@@ -43,6 +43,8 @@ MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)
 MAX_GROUP_BYTES: Final = 64
 POOL_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"  # of the name of a worker pool
 MAX_STREAM_BYTES: Final = 16 * 2**20
+# Clients can set ``attempt`` and ``expired_leases`` up to this value, so nodes and workers stop counting here.
+MAX_ATTEMPT: Final = 2**31 - 1
 MAX_LEASE_MS: Final = 7 * 86_400_000
 # After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
 SUSPECT_EXPIRED_LEASES: Final = 2

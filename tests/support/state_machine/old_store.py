@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.wire.documents import MAX_ATTEMPT
+from raftq.wire.names import MAX_ATTEMPT
 from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import JSON
