@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
+from psycopg.conninfo import make_conninfo
 from tests.support.postgres.nodes import connection_to, until
 
 from raftq_cluster.backends.postgres.connections import Database, connect
@@ -40,3 +41,19 @@ async def test_fetch_that_is_cancelled_sends_no_cancel_request(database: Databas
             insert.cancel()
             await asyncio.wait([insert])
         await until(lambda: person.fetch(f"SELECT FROM {table}"))
+
+
+@pytest.mark.parametrize("listens", [True, False])
+async def test_connection_overrides_transaction_timeout(database: Database, listens: bool) -> None:
+    """With the role's timeout, a node could neither write nor load a large snapshot."""
+    sql = "SELECT current_setting('transaction_timeout', true)"
+    with closing(await connect(database)) as connection:
+        if await connection.fetchval(sql) is None:
+            pytest.skip(
+                "needs PostgreSQL 17: set RAFTQ_TEST_PG_BIN=$(scripts/lib/install-postgresql 18)"
+            )
+    dsn = make_conninfo(database.dsn, options="-c transaction_timeout=1h")
+    with closing(await connect(database._replace(dsn=dsn, listens=listens))) as connection:
+        assert await connection.fetchval(sql) == "0"
+        async with connection.transaction():
+            assert await connection.fetchval(sql) == "0"
