@@ -14,6 +14,7 @@ _SETTINGS: Final = {
     "wal_level": "logical",
     "wal_retrieve_retry_interval": "50ms",
     "max_replication_slots": "30",
+    "max_prepared_transactions": "1",
 }
 ROLE: Final = "node"  # an ordinary role, which owns the database "app"
 
