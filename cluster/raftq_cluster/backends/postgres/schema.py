@@ -25,6 +25,11 @@ from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.config import StartError
 
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
+# Nodes wait behind a migration that has locked one of their tables, and also behind one that waits for such a lock. So
+# a migration gives up on a table after ``LOCK_TIMEOUT``, and the server aborts it if it is idle for ``IDLE_S``.
+LOCK_TIMEOUT: Final = "1s"
+IDLE_S: Final = 5
+TURN_TIMEOUT: Final = "60s"  # how long a migration waits for another, which blocks no node
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
 # Avoids CREATE SCHEMA IF NOT EXISTS, which needs the privilege CREATE on the database even if the schema exists.
@@ -123,6 +128,7 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
     Raises:
         StartError: the schema's name is invalid, the server is too old, or the database's encoding is not UTF8. Also
             raised if the schema is being restored, or if it does not exist and ``init`` is false.
+        ServerError: a lock was not granted in time, for example. Nothing has changed.
     """
     check_name(schema)
     await _check_server(connection)
@@ -130,8 +136,9 @@ async def migrate(connection: Connection, schema: str, *, init: bool) -> tuple[i
     # lock, so waiting for it could block a deployment that runs ``pg init`` at each start.
     if (version := await version_of(connection, schema)) >= latest_version():
         return version, version
-    async with connection.transaction():
+    async with connection.transaction(idle_s=IDLE_S, lock_timeout=TURN_TIMEOUT):
         await connection.fetch("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
+        await connection.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'")
         before = await version_of(connection, schema)
         if not before and not init:
             raise StartError(f"the database has no schema {schema}: create it with raftqd pg init")
