@@ -11,7 +11,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from statistics import mean
+from typing import Any, Final, NamedTuple
 
 import asyncpg
 import pytest
@@ -20,6 +21,7 @@ from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer, find_binaries
+from tests.support.postgres.sizes import LOG_AFTER_SNAPSHOT, TABLE_BYTES
 from tests.support.postgres.standby import PostgresPair
 from tests.support.processes.node import NodeProcess, run_raftq, run_raftqd
 from tests.support.state_machine.task_table import claim, modify
@@ -44,13 +46,24 @@ _WITHOUT_IDENTITY: Final = """
 CREATE ROLE node LOGIN; GRANT CREATE ON DATABASE postgres TO node;
 REVOKE EXECUTE ON FUNCTION pg_control_system() FROM public
 """
-_TABLE_KIB: Final = """
-SELECT relname, pg_total_relation_size(relid) / 1024 FROM pg_stat_user_tables WHERE schemaname = 'raftq'
+_VALUES_IN_USE: Final = """
+SELECT coalesce(sum(octet_length(value)), 0) FROM raftq.value WHERE id NOT IN (SELECT id FROM raftq.unused_value)
 """
 _BACKFILL: Final = """
 SELECT count(raftq.insert('/backfill', json_build_object('user', n, 'text', repeat('x', 200))))
 FROM generate_series(1, $1) n
 """
+_MIB: Final = 2**20
+# The steady load: tasks of these sizes pass through a backlog, one batch at a time.
+_VALUE_BYTES: Final = (100, 1_000, 16_000, 40_000)
+_BACKLOG_TASKS: Final = 6_000
+_BATCH_TASKS: Final = 30
+_BATCH_S: Final = 0.5
+# Each value becomes garbage twice: in the log, and in the table ``value``.
+_GARBAGE_BYTES_PER_S: Final = 2 * mean(_VALUE_BYTES) * _BATCH_TASKS / _BATCH_S
+_SNAPSHOT_S: Final = 10  # from when a snapshot is due until it is stored, on a busy machine
+_VACUUM_S: Final = 120  # autovacuum comes once a minute, and may skip a table once
+_PAGE_OVERHEAD: Final = 1.1  # headers, free space and indexes
 
 
 @pytest.fixture
@@ -306,38 +319,68 @@ async def test_writes_resume_within_ten_seconds_after_a_silent_primary_is_replac
                 assert sorted(await finish_all(node, "/a")) == ["after", "before"]
 
 
+class Sizes(NamedTuple):
+    """What the schema holds, in bytes."""
+
+    log: int  # the entries after the stored snapshot
+    garbage: int  # those entries, and the values that only the next snapshot will free
+    tables: int  # the files of all tables
+
+
+async def measure_sizes(person: asyncpg.Connection, node: Subject) -> Sizes:
+    log, values = await person.fetchrow(f"SELECT ({LOG_AFTER_SNAPSHOT}), ({_VALUES_IN_USE})")
+    await node.ask(queries.Time())
+    tables = sum(size for _, size in await person.fetch(TABLE_BYTES))
+    return Sizes(log, log + max(0, values - node.backend.load().stored_bytes), tables)
+
+
+def describe_sizes(sizes: Sizes) -> str:
+    return ", ".join(f"{name} {size / _MIB:.0f} MiB" for name, size in sizes._asdict().items())
+
+
 @pytest.mark.skipif(SCALE < 1, reason="autovacuum needs the full 30 minutes")
 @pytest.mark.timeout(2_400)
-async def test_tables_stop_growing_under_steady_load(server, tmp_path):
-    """About 60 tasks a second pass through a backlog of 6,000 in random order, at two nodes with default settings."""
-    database, peaks = init(server.dsn, tmp_path), list[int]()
+async def test_log_and_tables_stay_bounded_under_steady_load(server, tmp_path):
+    """About 60 tasks a second pass through a backlog of 6,000 in random order, at two nodes with default settings.
+
+    The limits follow from the design and the load, so they apply from the first minute on. The files hold the backlog,
+    the garbage that makes a snapshot due, the entries that compaction keeps, and the rows that wait for autovacuum.
+    """
+    database = init(server.dsn, tmp_path)
+    rows_bytes = _BACKLOG_TASKS * mean(_VALUE_BYTES) + snapshots.LOG_BYTES + snapshots.BYTES_KEPT
+    limits = Sizes(
+        log=snapshots.LOG_BOUND * snapshots.LOG_BYTES,
+        # Without faults, a much lower limit holds, which a single skipped snapshot would exceed.
+        garbage=int(snapshots.LOG_BYTES + _SNAPSHOT_S * _GARBAGE_BYTES_PER_S),
+        tables=int(_PAGE_OVERHEAD * (rows_bytes + _VACUUM_S * _GARBAGE_BYTES_PER_S)),
+    )
+    sys.stdout.write(f"limits: {describe_sizes(limits)}\n")
 
     def new_tasks() -> op.Modify:
-        ids = [os.urandom(8).hex() for _ in range(30)]
+        ids = [os.urandom(8).hex() for _ in range(_BATCH_TASKS)]
         return modify(inserts=[insert(id_, value_of(id_)).inserts[0] for id_ in ids])
 
     def value_of(id_: str) -> bytes:
-        return Random(id_).randbytes(Random(id_).choice((100, 1_000, 16_000, 40_000)))
+        return Random(id_).randbytes(Random(id_).choice(_VALUE_BYTES))
 
     async with (
         node_over(database) as one,
         node_over(database) as two,
         connection_to(database) as person,
     ):
-        for _ in range(200):
+        for _ in range(_BACKLOG_TASKS // _BATCH_TASKS):
             await one.do(new_tasks())
+        # The backlog was written much faster than the limits assume, so wait for its snapshot.
+        await until(lambda: person.fetchval("SELECT count(*) FROM raftq.snapshot"))
         for minute in range(1, 31):
-            end_s, peak = time.monotonic() + 60, 0
+            end_s, peaks = time.monotonic() + 60, Sizes(0, 0, 0)
             while time.monotonic() < end_s:
-                pause = asyncio.create_task(asyncio.sleep(0.5))
+                pause = asyncio.create_task(asyncio.sleep(_BATCH_S))
                 assert isinstance(await one.do(new_tasks()), Modified)
-                rows = (await two.do(claim("/a", limit=30))).tasks
-                assert [row.value == value_of(row.id) for row in rows] == [True] * 30
+                rows = (await two.do(claim("/a", limit=_BATCH_TASKS))).tasks
+                assert [row.value == value_of(row.id) for row in rows] == [True] * _BATCH_TASKS
                 await two.do(modify(deletes=[op.Target(row.id, row.version) for row in rows]))
-                sizes = dict(map(tuple, await person.fetch(_TABLE_KIB)))
-                peak = max(peak, sum(sizes.values()))
+                peaks = Sizes(*map(max, peaks, await measure_sizes(person, two)))
                 await pause
-            peaks.append(peak)
-            largest = {table: size for table, size in sizes.items() if size > 100}
-            sys.stdout.write(f"minute {minute}: up to {peak} KiB, now {largest}\n")
-    assert max(peaks[20:]) < 1.1 * max(peaks[:20])
+            sys.stdout.write(f"minute {minute}: up to {describe_sizes(peaks)}\n")
+            assert all(peak <= limit for peak, limit in zip(peaks, limits, strict=True))
