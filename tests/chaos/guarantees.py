@@ -42,6 +42,7 @@ GUARANTEES: Final = (
     Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
     Guarantee("The cluster recovers when faults are healed", "recoveries", ("no progress",)),
     Guarantee("Writes resume within 10 s of a failover", "single faults", ("unavailable",)),
+    Guarantee("A stalled node blocks no other (only PostgreSQL)", "stalled nodes", ("blocked by a node",)),
     Guarantee("No call of an App fails under a single fault", "calls under faults", ("call failed",)),
     Guarantee("A single fault delays no job by over 8 s", "jobs under faults", ("call paused",)),
     Guarantee("Work on a healthy worker runs once", "jobs and steps", ("repeated work",)),

@@ -75,7 +75,8 @@ POSTGRES_FAULT_GROUPS: Final = {
         "primary_returns": "like promote, but the old primary restarts and accepts writes",
         "outage": f"stop the primary for {OUTAGE_S:g} seconds",
         "freeze_primary": f"pause the primary with SIGSTOP for {OUTAGE_S:g} seconds",
-        "isolate_node": "cut one node off from the database for 9 seconds",
+        "isolate_node": "cut a node off from the database during a large reply",
+        "pause_node": "freeze a node with SIGSTOP during a large reply",
         "kill_node": "kill a node with SIGKILL, and restart it",
     },
     "load": {"large_results": "let 16 jobs return 1.5 MB each at once"},
@@ -99,7 +100,8 @@ the network are injected by TCP proxies on loopback, and no disk is filled.
 With --backend postgres, at least four nodes use a PostgreSQL primary with a
 synchronous standby: by a virtual address or a list of both, and each directly
 or through PgBouncer. Further clients insert by SQL. Faults come one at a time.
-Missing programs are fetched with apt.
+While a node is paused or cut off, the others must keep writing. Missing
+programs are fetched with apt.
 """
 _EXIT_CODES: Final = """\
 exit codes:

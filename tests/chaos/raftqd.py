@@ -4,6 +4,7 @@
 ``CHAOS_HANGS`` names a file that blocks disk syncs while it exists, or delays them by the seconds that it contains.
 ``CHAOS_OBJECTS`` names a directory, in which the process reports its number of Python objects.
 ``CHAOS_EVENT_WINDOW`` replaces the size of the window of recent events, in bytes.
+``CHAOS_POSTGRES_LOG_BYTES`` replaces the size of the log that makes a snapshot due on PostgreSQL.
 ``CHAOS_MUTANT`` names a bug from ``tests.chaos.mutants`` to inject.
 ``CHAOS_NAMESPACE`` names the network namespace to enter.
 """
@@ -30,6 +31,7 @@ MUTANT: Final = "CHAOS_MUTANT"
 NAMESPACE: Final = "CHAOS_NAMESPACE"
 OBJECTS: Final = "CHAOS_OBJECTS"
 EVENT_WINDOW: Final = "CHAOS_EVENT_WINDOW"
+POSTGRES_LOG_BYTES: Final = "CHAOS_POSTGRES_LOG_BYTES"
 _POLL_S: Final = 1.0
 _PAUSE_S: Final = 0.05
 _OFFSET: Final = struct.Struct("=q")
@@ -128,6 +130,10 @@ def main() -> None:
         from raftq_cluster.service.events import window
 
         window.WINDOW_BYTES = int(size)  # type: ignore[misc] # this constant has no setting
+    if size := os.environ.get(POSTGRES_LOG_BYTES):
+        from raftq_cluster.backends.postgres import snapshots
+
+        snapshots.LOG_BYTES = int(size)  # type: ignore[misc] # this constant has no setting
     from raftq_cluster.process import cli
 
     mutation: object = nullcontext()

@@ -16,11 +16,11 @@ from tests.support.postgres.server import START_S, server_user
 _UNPACKED: Final = Path(sys.prefix) / "debian"
 _CONFIG: Final = """\
 [databases]
-postgres = host=127.0.0.1 port={server_port} user=raftq
+postgres = host={server_host} port={server_port} user=raftq
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
-unix_socket_dir =
+unix_socket_dir = {socket_folder}
 auth_type = any
 pool_mode = transaction
 default_pool_size = {size}
@@ -29,13 +29,25 @@ server_login_retry = 1
 
 
 class Pooler:
-    """One PgBouncer with up to ``size`` server connections. Its files are in ``folder``."""
+    """One PgBouncer with up to ``size`` server connections. Its files are in ``folder``.
 
-    def __init__(self, folder: Path, server_port: int, size: int = 10) -> None:
+    With ``socket_folder``, it uses the server's Unix socket in that folder, and also listens on one there.
+    """
+
+    def __init__(
+        self, folder: Path, server_port: int, size: int = 10, socket_folder: Path | None = None
+    ) -> None:
         self.port = free_ports(1)[0]
         self.dsn = f"postgresql://raftq@127.0.0.1:{self.port}/postgres"
         self._config = folder / f"pgbouncer-{self.port}.ini"
-        self._config.write_text(_CONFIG.format(server_port=server_port, port=self.port, size=size))
+        config = _CONFIG.format(
+            server_host=socket_folder or "127.0.0.1",
+            server_port=server_port,
+            port=self.port,
+            size=size,
+            socket_folder=socket_folder or "",
+        )
+        self._config.write_text(config)
         self._child: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
