@@ -12,14 +12,24 @@ from tests.chaos.availability import Span, gaps_between
 from tests.chaos.guarantees import Verdict
 from tests.chaos.report import say
 from tests.chaos.rounds import Result
-from tests.chaos.timeline import Sample, Timeline
+from tests.chaos.timeline import MIB, Sample, Timeline
 from tests.checkers.history import HARNESS_ERROR
 from tests.soak.checks import GUARANTEES, check
-from tests.soak.events import Drained, Events, Fault, LoadEnded, Request, Started, Usage
+from tests.soak.events import (
+    Drained,
+    Events,
+    Fault,
+    LoadEnded,
+    LogMeasured,
+    Request,
+    Started,
+    Usage,
+)
 from tests.soak.options import EVENTS, arguments
 from tests.soak.pauses import describe_pauses
 from tests.soak.resources import trends
 from tests.soak.run import Run
+from tests.soak.traffic import SQL
 
 _READS: Final = frozenset({"wait", "update", "receive_message", "search", "read"})  # and long polls
 
@@ -50,7 +60,7 @@ def result_of(events: Events, spans: list[Span]) -> Result:
         (result.skipped if fault.is_skipped else result.faults)[fault.name] += 1
     result.attempts.update((it.protocol, it.verb, it.outcome) for it in events[Request])
     writes = (it for it in events[Request] if it.outcome == "done" and it.verb not in _READS)
-    gaps = gaps_between((int(it.at_s * 1e9) for it in writes), spans)
+    gaps = gaps_between((int(it.at_s * 1e9) for it in writes if it.protocol != SQL), spans)
     # After the load, the only writes are claims that wait for a second.
     result.gaps = [it for it in gaps if all(it.began_s < end.at_s for end in events[LoadEnded])]
     return result
@@ -65,6 +75,11 @@ def conclude(events: Events, folder: Path, report_path: str) -> int:
         seconds = events[Request][-1].at_s - started.at_s
         statistics = ["", f"{started.description}: {seconds / 60:.1f} minutes"]
         statistics += report.tables(results, seconds)
+        if logs := events[LogMeasured]:
+            longest, bound = max(it.size_bytes for it in logs) / MIB, logs[0].max_bytes / MIB
+            statistics += [
+                f"longest log after the stored snapshot: {longest:.0f} of {bound:.0f} MiB"
+            ]
         statistics += ["", *describe_pauses(results[0].gaps, started, folder)]
     say("\n".join(statistics))
     if levels := [f"  {trend}" for trend in trends(events)]:

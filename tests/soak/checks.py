@@ -34,6 +34,7 @@ from tests.soak.events import (
     Finding,
     Forked,
     LoadEnded,
+    LogMeasured,
     Output,
     Ran,
     Reported,
@@ -83,6 +84,8 @@ GUARANTEES: Final = (
     Guarantee("A full disk stops only its node, until it is freed", "full disks", ("full disk",)),
     Guarantee("The history has each record, or reports a gap", "records found", ("wrong history",)),
     Guarantee("A restored backup has exactly the stored backlog", "restored tasks", ("backup failed",)),
+    Guarantee("The stored snapshot keeps up (only PostgreSQL)", "samples of the log", ("long log",)),
+    Guarantee("A stalled node blocks no other (only PostgreSQL)", "stalled nodes", ("blocked by a node",)),
     Guarantee("No resource keeps growing (needs an hour)", "trends", ("keeps growing",)),
     Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
     Guarantee("The cluster recovers from each fault", "recoveries", ("no progress",)),
@@ -102,7 +105,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
                  _updates, _undos, _streams, _outputs, _forks, _rollbacks,
-                 _disks, _history, _backups, _growth):  # fmt: skip
+                 _disks, _history, _backups, _log, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
 
@@ -276,7 +279,7 @@ def _updates(events: Events, evidence: Counter[str]) -> Iterator[str]:
 
 
 def _streams(events: Events, evidence: Counter[str]) -> Iterator[str]:
-    kills = [it for it in events[Fault] if it.name in {"kill", "kill_minority"}]
+    kills = [it for it in events[Fault] if it.name in {"kill", "kill_minority", "kill_node"}]
     for it in events[Streamed]:
         evidence["streams resumed after a kill"] += any(
             kill.began_s <= at_s <= kill.at_s for kill in kills for at_s in it.broken_s
@@ -391,6 +394,13 @@ def _backups(events: Events, evidence: Counter[str]) -> Iterator[str]:
         for problem, items in problems.items():
             if items:
                 yield f"backup failed: the restored node {problem}: {sorted(items)[:5]}"
+
+
+def _log(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    evidence["samples of the log"] = len(events[LogMeasured])
+    longest = max(events[LogMeasured], key=lambda it: it.size_bytes, default=None)
+    if longest and longest.size_bytes > longest.max_bytes:
+        yield f"long log: {longest.size_bytes} bytes followed the stored snapshot; the bound is {longest.max_bytes}"
 
 
 def _growth(events: Events, evidence: Counter[str]) -> Iterator[str]:

@@ -58,6 +58,13 @@ class Usage(Event):
     pid: int = 0
 
 
+class LogMeasured(Event):
+    """The size of the log after the stored snapshot in PostgreSQL, and its bound."""
+
+    size_bytes: int
+    max_bytes: int
+
+
 class Finding(Event):
     """A violation or a harness error that was seen during the run."""
 

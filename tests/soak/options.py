@@ -27,6 +27,13 @@ still drains the queues and checks. A second Ctrl-C aborts it.
 You need Linux, and two CPU cores. As root, each node runs in its own
 network namespace, and one has a small tmpfs as its disk. Otherwise, TCP proxies
 inject the partitions, and no disk is filled.
+
+With --backend postgres, four nodes use a primary with a synchronous standby,
+directly or through PgBouncer, and a further client inserts by SQL. The faults
+of the nodes and the network give way to these: cut and terminate connections,
+kill PgBouncer, crash and replace the primary, kill, pause and isolate a node,
+block vacuum for a minute, and reindex. The log after the stored snapshot must
+stay within a fixed bound. Missing programs are fetched with apt.
 """
 _EXIT_CODES: Final = """\
 exit codes:
@@ -40,6 +47,7 @@ exit codes:
 class Options(NamedTuple):
     """The parameters of one run."""
 
+    backend: str
     minutes: float
     waiting: int
     schedules: int
@@ -56,6 +64,8 @@ def arguments() -> Options:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     add = parser.add_argument
+    add("--backend", default="raft", choices=("raft", "postgres"),
+        help="where the nodes keep the log (default raft)")  # fmt: skip
     add("--minutes", type=float, default=60.0, help="how long to run (default 60)")
     add("--waiting", type=int, default=200_000, metavar="N",
         help="tasks that wait for the whole run (default 200000)")  # fmt: skip

@@ -19,6 +19,7 @@ T = TypeVar("T")
 # Shorter than the life of a job's key and of an idempotency key, so that no retry is applied twice.
 RETRY_S: Final = 120.0
 TRANSIENT: Final = (raftq.Unavailable, raftq.ConnectionLost, raftq.OutcomeUnknown, raftq.Overloaded)
+SQL: Final = "sql"  # the protocol of the transactions that go straight to PostgreSQL
 _OVERLOAD: Final = 5 * (os.cpu_count() or 1)  # of the load average
 
 
@@ -46,7 +47,10 @@ class Traffic:
 
     def report(self, text: str) -> None:
         """Record a finding. A lack of progress proves nothing on a machine that starves the nodes."""
-        if text.startswith(("no progress", "starved")) and (load := os.getloadavg()[0]) > _OVERLOAD:
+        if (
+            text.startswith(("no progress", "starved", "blocked by a node"))
+            and (load := os.getloadavg()[0]) > _OVERLOAD
+        ):
             text = f"{HARNESS_ERROR}the machine is overloaded (load {load:.0f}): {text}"
         self._note(text[:400])
         self.record(Finding(text))

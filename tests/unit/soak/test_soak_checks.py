@@ -93,6 +93,7 @@ CORRECT: list[Event] = [
     *memory(lambda at: min(at, 1_000), "n3"),  # a cache that fills
     *memory(lambda at: 80 if at < 2_500 else 120, "n4"),  # one step
     *(e.Counted(it) for it in ("state comparisons", "recoveries", "process starts", "competing jobs")),
+    e.LogMeasured(10, 10), e.Counted("stalled nodes"),
     e.Request("jobs", "enqueue", 0.9, "done", at_s=1), e.Fault("split", 1, at_s=4),
     e.LoadEnded(END_MS, at_s=HOUR_S), e.Drained(0),
 ]  # fmt: skip
@@ -152,11 +153,12 @@ DOCTORED = [
     ("backup failed", plus(e.Restored(2, 3, [], []))),
     ("backup failed", plus(e.Restored(11, 12, ["large/1"], []))),
     ("backup failed", plus(e.Restored(2, 3, ["large/1"], ["large/2"]))),
+    ("long log", plus(e.LogMeasured(11, 10), e.LogMeasured(0, 10))),
     ("keeps growing", plus(*memory(lambda at: 80 + at / 120 + at % 300))),
     ("keeps growing", plus(*memory(lambda at: 500 + at / 120))),  # beside a large state
     *((kind, plus(e.Finding(f"{kind}: seen during the run")))
       for kind in ("workflow failed", "starved", "wrong batch", "wrong document", "replicas differ", "no progress",
-                   "worker crashed", "wrong backlog")),
+                   "worker crashed", "wrong backlog", "blocked by a node")),
 ]  # fmt: skip
 
 
@@ -216,7 +218,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 31 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 33 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
