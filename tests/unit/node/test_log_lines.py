@@ -21,7 +21,11 @@ class Terminal(io.StringIO):
 def _logging_as_before():
     root = logging.getLogger()
     before = (root.handlers[:], root.level, logging.raiseExceptions)
+    # The worker of an earlier test may have installed a factory that adds fields. A node's process runs no worker.
+    factory = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(logging.LogRecord)
     yield
+    logging.setLogRecordFactory(factory)
     root.handlers[:], logging.raiseExceptions = before[0], before[2]
     root.setLevel(before[1])
 
