@@ -26,7 +26,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.rules import NEWEST
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
 
 def batch_of(size_bytes: int) -> Batch:
@@ -97,24 +97,27 @@ async def test_append_of_a_logged_batch_shows_that_its_reply_is_full(database: D
 async def test_write_is_unknown_if_the_read_after_its_commit_fails(
     database: Database, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    async def append_once(*arguments: Any) -> Any:
-        log.append = refuse
-        log.read = fail
-        log.note_outage()  # the reply then has the marker too, and so counts as large
-        return await LogConnection.append(log, *arguments)
-
-    async def fail(*_: Any) -> None:
+    async def failing_read(*_: Any) -> None:
+        del log.read
+        log.open = time_out
         raise error
 
-    async def refuse(*_: Any) -> None:
+    async def time_out() -> None:
+        """Let the caller time out before the node can try again."""
+        del log.open
         node.backend._fail_overdue(float("inf"))
-        del log.append, log.read
         raise ConnectionError
+
+    async def append_with_failing_read(*arguments: Any) -> Any:
+        del log.append
+        log.read = failing_read
+        return await log.append(*arguments)
 
     monkeypatch.setattr(log_connection, "MAX_LOCKED_BYTES", -1)
     async with node_over(database) as node:
         log = node.backend._connection
-        log.append = append_once
+        log.append = append_with_failing_read
+        log.note_outage()  # the marker is another entry in the reply, which then counts as large
         outcome = await node.do(modify(inserts=[op.Insert("/a", "t")]))
         assert outcome.code == "outcome_unknown"
         await node.ask(queries.Time())
