@@ -1,4 +1,4 @@
-"""An argument of the wrong type in ``modify`` or ``claim`` raises an error that names the right type."""
+"""An argument of the wrong type in ``modify``, ``claim`` or ``renew`` raises an error that names the right type."""
 
 from collections import deque
 from dataclasses import fields
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftq import Insert, MisuseError, Modification, Task
+from raftq import Insert, MisuseError, Modification, Target, Task
 from raftq.testing import MemoryQueue
 
 TASK = Task(id="t1", version=1, queue="q", at=0)
@@ -74,3 +74,10 @@ def test_claim_accepts_the_queue_that_put_accepts() -> None:
 def test_claim_refuses_several_queues_in_one_argument(queues: Any) -> None:
     with MemoryQueue().client() as client, pytest.raises(MisuseError, match=r"claim\(\*queues\)"):
         client.claim(queues)
+
+
+@pytest.mark.parametrize("tasks", [TASK, Target("t1", 1), ["t1"]], ids=["task", "target", "ids"])
+def test_renew_names_the_right_type(tasks: Any) -> None:
+    message = "tasks must be a list of Task or Target, but it "
+    with MemoryQueue().client() as client, pytest.raises(MisuseError, match=message):
+        client.renew(tasks)
