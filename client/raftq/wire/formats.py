@@ -39,6 +39,9 @@ _LIMITS: Final = {
 }
 # The JSON escape of a high surrogate (D800 to DBFF) that no low surrogate (DC00 to DFFF) follows.
 _LONE_SURROGATE: Final = re.compile(rb"\\u[dD][89abAB]..(?!\\u[dD][c-fC-F])", re.DOTALL)
+# A longer name resembles no field, and would be slow to compare.
+_UNKNOWN_FIELD: Final = re.compile(r"unknown field `([^`]{1,64})`")
+_SIMILARITY: Final = 0.7  # low enough to suggest "wait_ms" for "wait"
 _encode = msgspec.json.Encoder().encode
 _decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
@@ -95,13 +98,22 @@ def bad_field(reason: str, type_: type) -> MalformedError:
     if message.endswith(("` of length >= 1", "enum value ''")):
         message = "must not be empty"
     elif "unknown field" in message or message.startswith("Invalid enum value"):
-        if allowed := _allowed_names(field, type_):
-            message += f"; expected one of: {', '.join(allowed)}"
+        message += _hint(message, _allowed_names(field, type_))
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
         # The limit is in bytes. The decoder counts characters, and so catches only texts that are certainly too long.
         limit, limit_name = int(message.split()[-1]), _LIMITS[name]
         message = f"the text is too long: the limit {limit_name} is {limit}"
     return MalformedError(message, field=field, readable=True, limit=limit, limit_name=limit_name)
+
+
+def _hint(message: str, allowed: list[str]) -> str:
+    """Return a suffix with the name that resembles an unknown field, or else with all allowed names."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only for errors
+
+    unknown = _UNKNOWN_FIELD.search(message)
+    if unknown and (similar := get_close_matches(unknown[1], allowed, n=1, cutoff=_SIMILARITY)):
+        return f"; did you mean `{similar[0]}`?"
+    return f"; expected one of: {', '.join(allowed)}" if allowed else ""
 
 
 @cache

@@ -72,10 +72,12 @@ def test_replace_member_request_accepts_any_name_or_address(by: str) -> None:
 def test_decode_rejects_and_names_unknown_field() -> None:
     error = malformed(encode({"insert": [INSERT]}), wire.ModifyRequest)
     assert error.readable
-    assert "unknown field `insert`; expected one of: claimant, inserts, changes" in str(error)
+    assert str(error).endswith("unknown field `insert`; did you mean `inserts`?")
     error = malformed(encode({"inserts": [{**INSERT, "delay": 1}]}), wire.ModifyRequest)
     assert error.field == "inserts[0]"
-    assert "unknown field `delay`; expected one of: queue, id, at, delay_ms" in str(error)
+    assert str(error).endswith("unknown field `delay`; did you mean `delay_ms`?")
+    error = malformed(encode({"inserts": [{**INSERT, "colour": 1}]}), wire.ModifyRequest)
+    assert "unknown field `colour`; expected one of: queue, id, at, delay_ms" in str(error)
     assert str(malformed(encode({"x": 1}), wire.TimeRequest)).endswith("field `x`")
 
 
