@@ -119,7 +119,7 @@ async def test_bootstrap_rejects_wiped_node_under_old_name() -> None:
     world = FormingWorld(THREE)
     await world.run()
     del world.directories["n2"]
-    with pytest.raises(StartError, match="its data was lost or replaced"):
+    with pytest.raises(StartError, match=r"lost or replaced; .*raftq cluster remove n2.* --join"):
         await world.process("n2")
 
 

@@ -88,7 +88,8 @@ def replaced_data_message(node_id: str, cluster_id: str) -> str:
     """Return the error message for a member that comes back with a different data directory."""
     return (
         f"node {node_id} is a member of cluster {cluster_id} with another data directory: its data"
-        " was lost or replaced; remove it from the cluster, and join it as a new node"
+        f" was lost or replaced; run 'raftq cluster remove {node_id}', then start it with an empty"
+        " data directory and --join HOST:PORT, the peer address of a member"
     )
 
 
