@@ -11,8 +11,9 @@ from tests.support.state_machine.task_table import claim, modify, target
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import JOB
 from raftq_cluster.service.diagnostics.problems import find_problems
-from raftq_cluster.service.diagnostics.thresholds import UNSERVED_MS
+from raftq_cluster.service.diagnostics.thresholds import LATE_MS, UNSERVED_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -34,6 +35,11 @@ class Node:
             value = json.dumps(record).encode()
             doc = op.DocInsert(app + FUNCTIONS_SUFFIX, name, "", name, value=value)
             await self.service.run([modify(docs=op.DocParts([doc]))])
+
+    def poll_once(self, queue: str, claimant: str) -> None:
+        """Wait for a task of an empty queue, and give up."""
+        give_up = self.service.claim(claim(queue, claimant=claimant), 60_000, lambda *_: None)
+        give_up()
 
     async def restart(self) -> None:
         await self.service.stop()
@@ -106,3 +112,29 @@ async def test_no_worker_is_one_problem_for_each_pool_of_an_app(node):
     await node.enqueue("/shop/embed", {"pool": "gpu"})
     problems = await node.critical_after(2 * UNSERVED_MS)
     assert sorted(problem.tasks for problem in problems) == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("claimants", "record", "advice"),
+    [
+        (["w", op.ANONYMOUS], None, "start consumers again, and check their logs; or pause "),
+        (["w"], {}, "start workers again, and check their logs"),
+        ([op.ANONYMOUS], {}, "start workers again, and check their logs"),
+    ],
+)
+async def test_no_worker_follows_named_consumer_or_declared_function(
+    node, claimants, record, advice
+):
+    for claimant in claimants:
+        node.poll_once("/shop/mail", claimant)
+    await node.enqueue("/shop/mail", record)
+    (problem,) = await node.critical_after(2 * UNSERVED_MS)
+    assert problem.kind == "no_worker"
+    assert problem.do.startswith(advice)
+
+
+async def test_late_queue_of_undeclared_jobs_needs_worker_and_not_consumer(node):
+    await node.service.run([modify(inserts=[op.Insert("/shop/mail", "t", kind=JOB)])])
+    assert await node.critical_after(2 * LATE_MS) == []
+    _, (problem,) = await find_problems(node.service)
+    assert problem.do == "start a worker for it with raftq work, unless these are external jobs"

@@ -143,7 +143,9 @@ async def test_reason_names_last_worker_that_ended_while_busy() -> None:
         await shop.service.run([modify(inserts=[op.Insert("a", "u")])])
         reason = await shop.reason("u")
         assert reason.text == "no worker is polling a; the last one ended 20s ago: vm-1.7.0123abcd"
-        assert reason.do == "start workers on vm-1 again, and check their logs"
+        assert reason.do.startswith(
+            "start consumers on vm-1 again, and check their logs; or pause "
+        )
 
 
 async def test_reason_does_not_count_ended_worker_as_busy() -> None:

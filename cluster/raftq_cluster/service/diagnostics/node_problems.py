@@ -149,14 +149,16 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
         )
     elif not status.leader:
         voters = [member for member in status.members if member.is_voter]
-        lost = " or ".join(member.id for member in voters if member.role == "lost")
+        lost = [member.id for member in voters if member.role == "lost"]
+        needed = len(voters) // 2 + 1 - (len(voters) - len(lost))
+        nodes = f"{needed} of {', '.join(lost)}" if needed > 1 else " or ".join(lost)
         recover = "if they are permanently lost, run raftqd force-new-cluster (docs/recovery.md)"
         yield Problem(
             kind="no_leader",
             severity="critical",
             what="The cluster has no leader, so nothing can be claimed or changed",
             why="More than half of its nodes must run and reach each other.",
-            do=f"start {lost} again; {recover}"
+            do=f"start {nodes} again; {recover}"
             if lost
             else "check that all nodes run and reach each other",
         )
