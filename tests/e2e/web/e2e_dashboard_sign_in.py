@@ -78,13 +78,13 @@ def test_dashboard_keeps_typed_input_when_sign_in_expires(
         page.goto(f"{node.http_url}/ui/task.html?id={task.id}")
         page.get_by_role("button", name="Sign in with 127.0.0.1").click()
         page.get_by_role("button", name="Edit").click()
-        page.get_by_label("Value").fill('{"to": "eve"}')
+        page.get_by_role("dialog").get_by_label("Value").fill('{"to": "eve"}')
 
         page.evaluate(END)  # the provider renews it
         page.get_by_role("button", name="Save").click()
         expect(page.locator("pre")).to_contain_text("eve")
         page.get_by_role("button", name="Edit").click()
-        page.get_by_label("Value").fill('{"to": "bob"}')
+        page.get_by_role("dialog").get_by_label("Value").fill('{"to": "bob"}')
 
         provider.renewals.clear()
         page.evaluate(END)  # and now it does not

@@ -10,11 +10,18 @@ import './command.js'
 
 const NOT_FOUND = ['task_not_found', 'schedule_not_found', 'not_found']
 
+// The lost voters that would restore the quorum.
+function nodesToStart(all) {
+  const voters = all.filter(({ is_voter: isVoter }) => isVoter)
+  const lost = voters.filter(({ role }) => role === 'lost').map(({ id }) => id)
+  const needed = Math.floor(voters.length / 2) + 1 - (voters.length - lost.length)
+  return needed > 1 ? `${needed} of ${lost.join(', ')}` : lost.join(' or ') || 'the other nodes'
+}
+
 function outageNotice({ backend, members: all }) {
-  const lost = all.filter(({ role }) => role === 'lost').map(({ id }) => id)
   const [cause, advice] = backend === 'postgres'
     ? ['cannot use its database', 'Check PostgreSQL.']
-    : ['has no leader', `No tasks are lost. Start ${lost.join(' or ') || 'the other nodes'}.`]
+    : ['has no leader', `No tasks are lost. Start ${nodesToStart(all)}.`]
   return notice('failed', `${node.id} ${cause}: claims and writes are unavailable`,
     `${advice} The data shown is from ${node.id} and may be stale.`)
 }

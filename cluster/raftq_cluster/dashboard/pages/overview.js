@@ -1,6 +1,6 @@
 // Overview: problems, throughput and the largest backlogs.
 import { html } from '../lib/html.js'
-import { count, formatDuration, rate, tasks, waiting } from '../lib/format.js'
+import { count, exact, formatDuration, rate, tasks, waiting } from '../lib/format.js'
 import { queue, state } from '../lib/icons.js'
 import { button, empty, pageHeader, section, stat, table } from '../lib/components.js'
 import { sparkline } from '../lib/sparklines.js'
@@ -48,9 +48,10 @@ function headline(problems, failed, isCritical) {
 }
 
 // Names the queue of the oldest task, because the tasks of the other queues may be much younger.
-function backlog({ claimable, claimable_since: since }, list) {
+function backlog({ claimable, claimable_since: since }, ready, list) {
   const oldest = list.find((each) => each.claimable && each.since === since)
-  return html`${waiting(claimable)}. The oldest${
+  const heldBack = claimable < ready && `, not counting ${exact(ready - claimable)} held back`
+  return html`${waiting(claimable)}${heldBack}. The oldest${
     oldest && html`, in <a href="${queuePage(oldest.name)}">${oldest.name}</a>,`} has waited <b>${
     formatDuration(now() - since)}</b>.`
 }
@@ -62,8 +63,6 @@ async function nextRuns() {
 }
 
 class Overview extends Page {
-  reportsLeader = true
-
   // Cached, so that the rows do not keep reordering.
   trends = cached(() => {
     this.busiest = this.list.filter(({ name }) => !isSchedules(name))
@@ -83,25 +82,26 @@ class Overview extends Page {
   }
 
   view({ cluster, list, total, problems, series, rows, trends, next }) {
-    const { ready, failed, claimable, claimable_since: since } = total
+    const { failed, claimable, claimable_since: since } = total
+    const ready = total.ready + total.paused
     const urgent = problems.filter(({ severity }) => severity !== 'note')
     const isCritical = problems.some(({ severity }) => severity === 'critical')
     return html`
       ${pageHeader({
         title: 'Overview',
         message: html`<b>${headline(urgent.length, failed, isCritical)}.</b> ${claimable
-          ? backlog(total, list)
+          ? backlog(total, ready, list)
           : !isCritical && (ready ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.')} ${
             faultTolerance(cluster, problems)}
           ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,
       })}
       ${problemList(problems.slice(0, this.isExpanded ? undefined : PROBLEMS_SHOWN))}
       ${problems.length > PROBLEMS_SHOWN && !this.isExpanded && html`<p class="rest">
-        ${button('showAll', `Show all ${problems.length}`, { kind: 'bare' })}</p>`}
+        ${button('showAll', `Show ${problems.length - PROBLEMS_SHOWN} more`, { kind: 'bare' })}</p>`}
       <dl class="stats">
         ${stat('Throughput', html`${rate(series.rate)}<small> tasks/s</small>`)}
         ${stat('Running', count(total.claimed))}
-        ${stat('Waiting', count(ready + total.paused))}
+        ${stat('Waiting', count(ready))}
         ${total.suspended > 0 && stat('Suspended', html`<a href="${workflowsPage({ state: 'suspended' })}">${
           count(total.suspended)}</a><small> ${total.suspended === 1 ? 'workflow' : 'workflows'}</small>`)}
         ${stat('Latency', claimable ? formatDuration(now() - since) : '–')}

@@ -1,4 +1,4 @@
-// Task: state, error, arguments, history and actions.
+// Task: state, error, value or arguments, history and actions.
 import { html } from '../lib/html.js'
 import {
   ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, indentedJson, line, parseError, shellQuote,
@@ -64,8 +64,11 @@ const errorSection = (task, similar, isRaw) => {
 const call = (name, named) => html`${name}(${named.map(([field, args]) => html`
     <span>${field}=</span>${indented(args)},`)}\n)`
 
+// Whether a task is neither a job, a workflow nor a Celery task. It is then shown as it is stored.
+const isPlain = ({ kind, value }) => !kind && !celeryCall(value)
+
 function valueSection(task, name) {
-  const named = task.value === undefined ? null : argumentsOf(task.value)
+  const named = !isPlain(task) && argumentsOf(task.value)
   const called = celeryCall(task.value)
   if (called) return section('Arguments', '', html`<pre class="call" tabindex="0">${name}(${called.args})</pre>`)
   const plain = () => (task.value === undefined ? valuePreview(task) : indentedJson(task.value, 4))
@@ -97,12 +100,14 @@ const condensed = (events) => events.filter((event, n) =>
 const ROUTINE = ['claimed', 'released', 'renewed', 'changed', 'arrived', 'retried']
 const withoutRoutine = ({ events, since }) => ({ events: events.filter(({ kind }) => !ROUTINE.includes(kind)), since })
 
+function eventRow(event) {
+  const parts = describeEvent(event, now())
+  return html`<li><time>${clock(event.at)}</time><p><b>${event.kind}</b>${parts.length > 0 && ': '}${parts}</p></li>`
+}
+
 const historySection = ({ events, since }, created) => section('History', '', html`
   ${events.some(({ kind }) => kind === 'claimed') && html`<rq-timeline></rq-timeline>`}
-  <ol class="history">${condensed(events).reverse().map((event) => html`
-    <li><time>${clock(event.at)}</time><p><b>${event.kind}</b> ${describeEvent(event, now())}</p>
-    </li>`)}
-  </ol>
+  <ol class="history">${condensed(events).reverse().map(eventRow)}</ol>
   ${created < since
     && html`<p class="note foot">Events before ${formatTime(since, now())} are no longer retained.</p>`}`)
 
@@ -122,8 +127,8 @@ function timelineOf({ events }, isOver) {
   return { from: events[0].at, to, attempts }
 }
 
-// A task that was dead-lettered immediately has run once, although its attempt count is 0.
-const attemptsOf = ({ attempt, err }) => attempt || (err ? 1 : 0)
+// A job that was dead-lettered immediately has run once, although its attempt count is 0.
+const attemptsOf = (task) => task.attempt || (task.err && !isPlain(task) ? 1 : 0)
 
 // A deleted task, whose history the node still retains.
 function gone({ history }) {
@@ -258,7 +263,7 @@ class Task extends Page {
           ${historySection(history, task.created)}
         </div>
         <aside class="section" aria-label="Details">
-          ${taskDetails(task, base)}
+          ${taskDetails(task, base, state)}
           <h3>CLI equivalent</h3>
           <rq-command line="${line('raftq get', [task.id])}"></rq-command>
         </aside>
@@ -440,10 +445,12 @@ function headerList({ headers = {} }) {
     entries.map(([name, value]) => html`<dt><code>${name}</code></dt><dd><code>${value}</code></dd>`)}</dl>`
 }
 
-const taskDetails = (task, base) => html`
+const taskDetails = (task, base, state) => html`
   ${details({
     Progress: progressOf({ progress: task.job_header?.progress }),
-    Queue: html`<a href="${queuePage(base)}">${base}</a>`,
+    Queue: isPlain(task)
+      ? html`<a href="${queuePage(base, state)}">${task.queue}</a>`
+      : html`<a href="${queuePage(base)}">${base}</a>`,
     Key: task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`,
     Parent: task.parent && html`<a class="id" href="${taskPage(task.parent)}">${task.parent}</a>`,
     Schedule: scheduleLink(base, task),
