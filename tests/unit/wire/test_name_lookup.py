@@ -1,6 +1,7 @@
 """Lookups that outlive the attempts to connect."""
 
 import os
+import runpy
 import threading
 import time
 import warnings
@@ -38,6 +39,11 @@ async def test_look_up_shares_one_lookup_that_outlives_its_attempts(resolver):
     assert len(resolver.pending()) == 1
     resolver.answer()
     assert [await address_of("n1.test") for _ in range(3)] == ["127.0.0.1"] * 3
+
+
+async def test_look_up_starts_no_lookup_for_an_ip_address(resolver):
+    assert await address_of("127.0.0.3") == "127.0.0.3"
+    assert not resolver.pending()
 
 
 async def test_look_up_replaces_the_answer_while_it_uses_it(resolver):
@@ -97,3 +103,8 @@ async def test_look_up_forgets_pending_lookups_in_a_forked_child(resolver):
     if not pid:
         os._exit(name_lookup._name.cache_info().currsize)
     assert os.waitpid(pid, 0)[1] == 0
+
+
+async def test_name_lookup_can_be_imported_without_fork(monkeypatch):
+    monkeypatch.delattr(os, "register_at_fork")  # as on Windows
+    assert "look_up" in runpy.run_path(name_lookup.__file__)
