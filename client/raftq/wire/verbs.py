@@ -571,7 +571,7 @@ _ALL: Final = (
         "/v1/settings",
         queue_settings.ConfigureRequest,
         queue_settings.ConfigureReply,
-        "Replace the settings of the queues that match a pattern",
+        "Change the settings of the queues that match a pattern",
         _WRITE_ERRORS,
     ),
     VerbSpec(

@@ -192,6 +192,25 @@ async def test_settings_are_put_listed_and_removed() -> None:
 
 
 @pytest.mark.asyncio
+async def test_put_settings_keeps_those_that_it_leaves_out() -> None:
+    first = {"pattern": "/a", "paused": True, "max_expired_leases": 2}
+    async with serving() as node, node.peer() as peer:
+        await peer.ask("PUT", "/v1/settings", document=first)
+        await peer.ask("PUT", "/v1/settings", document={"pattern": "/a", "order": "fifo"})
+        listed = await peer.ask("GET", "/v1/settings")
+    assert listed.document() == {"settings": [{**first, "order": "fifo"}]}
+
+
+@pytest.mark.asyncio
+async def test_put_settings_rejects_value_that_contradicts_stored_one() -> None:
+    async with serving() as node, node.peer() as peer:
+        await peer.ask("PUT", "/v1/settings", document={"pattern": "/a", "max_lease_ms": 5})
+        put = await peer.ask("PUT", "/v1/settings", document={"pattern": "/a", "min_lease_ms": 6})
+    assert put.status == 400
+    assert "min_lease_ms 6 is above max_lease_ms 5" in put.document()["detail"]
+
+
+@pytest.mark.asyncio
 async def test_time_returns_log_time() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/time")

@@ -91,6 +91,16 @@ async def test_call_returns_long_listing_complete() -> None:
 
 
 @pytest.mark.asyncio
+async def test_call_configure_keeps_settings_that_it_leaves_out() -> None:
+    first = {"pattern": "q", "paused": True, "max_expired_leases": 2}
+    async with serving() as node, node.peer() as peer:
+        caller = Caller(peer)
+        await caller.call("configure", first)
+        await caller.call("configure", {"pattern": "q", "order": "fifo"})
+        assert (await caller.call("settings", {}))["settings"] == [{**first, "order": "fifo"}]
+
+
+@pytest.mark.asyncio
 async def test_call_supports_every_query() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)

@@ -27,7 +27,7 @@ _MODIFY: Final = {
 }
 _REQUESTS: Final[list[tuple[str, dict[str, Any]]]] = [
     ("modify", _MODIFY),
-    ("configure", {"pattern": "/q", "rate": "1/s"}),
+    ("configure", {"pattern": "/q"}),
     ("configure", {"pattern": "/q", "paused": True, "only": ["paused"]}),
 ]
 

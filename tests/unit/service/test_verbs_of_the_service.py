@@ -182,6 +182,8 @@ async def test_settings_round_trip_through_configure(caller):
     await caller("configure", pattern="*", min_lease_ms=5, max_lease_ms=9)
     assert (await caller("settings"))["settings"][0] == {
         "pattern": "*",
+        "order": "priority",
+        "lease_ms": 5,
         "min_lease_ms": 5,
         "max_lease_ms": 9,
     }
