@@ -173,12 +173,34 @@ def test_move_without_error_has_no_origin() -> None:
     assert table.change(failed, queue="/a", err="").origin == ""
 
 
-def test_move_keeps_lease() -> None:
+def test_move_releases_held_task() -> None:
     table = TaskTable()
     table.insert("/a")
     moved = table.change(table.claim_one("/a"), queue="/b")
+    assert (moved.claimant, moved.at, table.stats("/b").claimed) == ("", table.now_ms, 0)
+    assert len(table.claim("/b", claimant="w2")) == 1
+
+
+def test_move_with_lease_keeps_task_held() -> None:
+    table = TaskTable()
+    table.insert("/a")
+    moved = table.change(table.claim_one("/a"), queue="/b", arrival=op.LEASE, ms=5)
     assert (moved.claimant, table.stats("/b").claimed) == ("w1", 1)
     assert table.claim("/b", claimant="w2") == ()
+
+
+def test_move_keeps_delay() -> None:
+    table = TaskTable()
+    delayed = table.insert("/a", arrival=op.DELAY, ms=500)
+    assert table.change(delayed, queue="/b").at == delayed.at
+
+
+def test_change_that_names_own_queue_keeps_lease() -> None:
+    table = TaskTable()
+    table.insert("/a")
+    held = table.claim_one("/a")
+    changed = table.change(held, queue="/a")
+    assert (changed.claimant, changed.at) == ("w1", held.at)
 
 
 def test_empty_change_only_bumps_version() -> None:

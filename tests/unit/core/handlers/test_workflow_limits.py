@@ -181,7 +181,7 @@ def test_workflow_keeps_its_place_when_its_lease_expires(is_renewal):
 def test_workflow_that_is_moved_with_its_lease_is_started_in_the_new_queue():
     table = table_of("second", max_running=1)
     row = table.started("first", "/b")
-    sleep(table, table.change(row, queue="/a"))
+    sleep(table, table.change(row, queue="/a", arrival=op.LEASE, ms=LEASE_MS))
     assert taken(table) == []
 
 
