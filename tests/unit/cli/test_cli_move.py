@@ -9,6 +9,8 @@ from raftq.testing import ManualClock, MemoryQueue
 from raftq_cluster.service import service
 from raftq_cluster.service.limits import Limits
 
+SKIPPED = "1 task was skipped, because it is claimed\n"
+
 
 def move(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
     return invoke(Opened(queue), "move", *arguments)
@@ -22,7 +24,7 @@ def test_move_moves_all_but_claimed_tasks(queue):
         )
         (held,) = client.claim("/old")
         ran = move(queue, "/old", "/new")
-        assert (ran.code, ran.err) == (0, "1199 tasks moved to /new\n")
+        assert (ran.code, ran.err) == (0, f"1199 tasks moved to /new\n{SKIPPED}")
         assert [task.id for task in client.tasks("/old")] == [held.id]
         moved = client.tasks("/new", limit=1_000)
         assert {task.priority for task in moved} == {7}
@@ -54,6 +56,27 @@ def test_bulk_commands_adapt_to_small_operation_limit(start, verb, monkeypatch):
             client.put(start, number)
         assert invoke(Opened(queue), *verb).code == 0
         assert client.tasks(start) == []
+
+
+@pytest.mark.parametrize("unclaimed", [0, 1])
+@pytest.mark.parametrize(
+    ("start", "command"),
+    [
+        ("/old", "move /old /new"),
+        ("/old", "rm --queue /old --yes"),
+        ("/old", "rm --queue /old --dry-run"),
+        ("/old/err", "rm --queue /old/err --err boom --yes"),
+        ("/old/err", "requeue /old --all"),
+        ("/old/err", "cancel /old --state failed --yes"),
+    ],
+)
+def test_bulk_commands_report_claimed_tasks_that_they_skip(queue, start, command, unclaimed):
+    with queue.client() as client:
+        client.put_many(Insert(start, err="boom") for _ in range(unclaimed + 1))
+        (held,) = client.claim(start)
+        ran = invoke(Opened(queue), *command.split())
+        assert (ran.code, ran.err.count(SKIPPED)) == (0 if unclaimed else 4, 1)
+        assert client.task(held.id).version == held.version
 
 
 def test_rm_queue_aborts_if_tasks_arrive_during_confirmation(queue, monkeypatch):

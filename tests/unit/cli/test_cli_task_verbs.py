@@ -336,7 +336,10 @@ def test_rm_queue_requires_confirmation_and_shows_count():
 
 def test_rm_queue_dry_run_counts_without_deleting():
     client, ran = emptied("--dry-run")
-    assert ran.err == "dry run, nothing was changed: 2 tasks would be deleted from emails\n"
+    assert ran.err.splitlines() == [
+        "dry run, nothing was changed: 2 tasks would be deleted from emails",
+        "1 task was skipped, because it is claimed",
+    ]
     assert client.asked("reply") == []
 
 

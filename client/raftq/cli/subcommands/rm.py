@@ -154,29 +154,31 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
     from msgspec.structs import replace
 
     from raftq.cli.job_actions import run_bulk
-    from raftq.cli.reports import report_count
+    from raftq.cli.reports import report_claimed, report_count
 
     queue = request.queue or ""
 
-    def count_deletable() -> int:
-        """Count the tasks, and exclude from the request those that come later."""
+    def count_tasks() -> tuple[int, int]:
+        """Count the unclaimed and the claimed tasks, and exclude from the request those that come later."""
         request.before = client.time()
         stats = client.queues(exact=[queue], limit=1)
-        unclaimed_count = stats[0].tasks - stats[0].claimed if stats else 0
-        if unclaimed_count and request.filters():  # a filter needs a scan
-            return run_bulk(invocation, client, replace(request, dry_run=True)).count
-        return unclaimed_count
+        if stats and request.filters():  # a filter needs a scan
+            found = run_bulk(invocation, client, replace(request, dry_run=True))
+            return found.count, found.claimed
+        return (stats[0].tasks - stats[0].claimed, stats[0].claimed) if stats else (0, 0)
 
-    count = count_deletable()
+    count, claimed = count_tasks()
     if not count:
         invocation.say(f"nothing to delete in {queue}")
+        report_claimed(invocation, claimed)
         return NOTHING
     if invocation.dry_run:
         report_count(invocation, count, f"deleted from {queue}")
+        report_claimed(invocation, claimed)
         return OK
     invocation.confirm(f"Delete {count} task{'' if count == 1 else 's'} of {queue}?")
     # The queue may have changed during the prompt.
-    new_count = count if invocation.yes else count_deletable()
+    new_count = count if invocation.yes else count_tasks()[0]
     if new_count != count:
         invocation.say(
             f"nothing was deleted, because there are {new_count} such tasks now: run it again"

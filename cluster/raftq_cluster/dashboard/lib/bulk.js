@@ -19,14 +19,16 @@ const filterOf = ({ queue, origin, error, group }) => ({ queue, origin: origin |
 const isWorkflow = (task) => task.kind === 'workflow' && !hasEnded(task)
 
 // What a dry run has found, or an action has done. results: only the first ones. workflows: those not deleted.
-const newTally = () => ({ changed: 0, refused: 0, needsFork: 0, workflows: 0, results: [] })
+const newTally = () => ({ changed: 0, refused: 0, needsFork: 0, workflows: 0, claimed: 0, results: [] })
 
-function addTo(tally, selection, { count = 0, workflows = 0, counts = {}, needs_fork: needsFork = 0, results = [] }) {
+function addTo(tally, selection, page) {
+  const { count = 0, workflows = 0, claimed = 0, counts = {}, needs_fork: needsFork = 0, results = [] } = page
   const changed = Object.entries(counts).reduce((sum, [outcome, n]) => sum + (isChanged({ outcome }) ? n : 0), count)
   tally.changed += changed
   tally.refused += counts.refused ?? 0
   tally.needsFork += needsFork
   tally.workflows += workflows
+  tally.claimed += claimed
   for (const result of results) {
     const isWanted = tally.results.filter(({ outcome }) => outcome === result.outcome).length < CANARY_SIZE
     if (isWanted) tally.results.push({ ...result, selection })
@@ -65,6 +67,10 @@ async function sampleOf(each) {
   return (await read('/v1/tasks', { ...query, limit: CANARY_SIZE, omit_values: true })).tasks
 }
 
+const skippedClaimed = ({ claimed }) => (claimed > 0
+  ? `${tasks(claimed)} ${claimed === 1 ? 'was skipped, because it is' : 'were skipped, because they are'} claimed.`
+  : '')
+
 // Returns the tally of a dry run, with the time of the selection and a sample. A long count shows
 // its progress and can be stopped.
 async function count(action, selections) {
@@ -86,7 +92,7 @@ async function count(action, selections) {
   tally.total = selections.every(({ ids }) => ids)
     ? tally.sample.length
     : tally.changed + tally.refused + tally.workflows
-  if (!tally.total) progress({ total: 0, done: () => 'No matching tasks remain' }).end()
+  if (!tally.total) progress({ total: 0, done: () => 'No matching tasks remain' }).end(skippedClaimed(tally))
   return tally
 }
 
@@ -146,6 +152,9 @@ function refusals({ refused, needsFork, results }) {
   const command = line('raftq fork', [selection.queue], filterFlags(selection) || '--all')
   return `${exact(refused)} workflows cannot be requeued, because no step would run again. Fork instead: ${command}`
 }
+
+// Says which tasks an action has left unchanged, and why.
+const leftUnchanged = (tally) => [skippedClaimed(tally), refusals(tally)].filter(Boolean).join(' ')
 
 const some = (n, all) => (n < all ? `${n} of these ${all}` : all === 1 ? 'It' : 'All')
 
@@ -209,7 +218,7 @@ export async function requeueTasks(selections) {
   const end = (form.get('how') === 'first'
     && await run(requeue, [{ ids: idsOf(first) }], { before }, { toast, tally, after }))
     || await run(requeue, selections, { before }, { toast, tally })
-  const problem = end || (isOne ? '' : refusals(tally))
+  const problem = end || (isOne ? '' : leftUnchanged(tally))
   toast.end(problem)
   if (!isOne && !problem && total <= CANARY_SIZE) reportOutcome(first, toast).catch(() => {}) // the outcome is optional
 }
@@ -245,7 +254,7 @@ export async function move(selections) {
   if (!form) return
   const [to, tally] = [form.get('to'), newTally()]
   const toast = progress({ total: found.total, done: (n) => `${tasks(n)} moved to ${to}`, command: commands(form)[0] })
-  toast.end(await run(requeue, selections, { before: found.before, to }, { toast, tally }) || refusals(tally))
+  toast.end(await run(requeue, selections, { before: found.before, to }, { toast, tally }) || leftUnchanged(tally))
 }
 
 export async function remove(selections) {
@@ -268,5 +277,5 @@ export async function remove(selections) {
   const toast = progress({ total: found.total, done })
   toast.end(await run(deleteTasks, selections, { before }, { toast, tally: deleted })
     || (deleted.workflows > 0 && await run(cancel, selections, { before }, { toast, tally: cancelled }))
-    || refusals(cancelled))
+    || leftUnchanged({ ...cancelled, claimed: deleted.claimed }))
 }

@@ -351,6 +351,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             "results": [{"id": _ID, "outcome": "cancelled"}],
             "counts": {"cancelled": 1},
             "needs_fork": 0,
+            "claimed": 0,
         },
     ),
     "requeue": Example(
@@ -359,6 +360,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             "results": [{"id": _ID, "outcome": "requeued"}],
             "counts": {"requeued": 1},
             "needs_fork": 0,
+            "claimed": 0,
             "before": _NOW_MS,
         },
     ),
