@@ -39,6 +39,7 @@ _ROLLBACK_SHARE: Final = 0.15
 _OLD_SNAPSHOT_SHARE: Final = 0.2  # of a cycle: one minute
 _VERIFY_ATTEMPTS: Final = 30
 _VERIFY_S: Final = 120
+_STILL_S: Final = 1.0  # the log stands still for less time than makes a node unready
 _CLIENTS: Final = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
 # Upper estimates of what a snapshot holds.
 _WAITING_TASK_BYTES: Final = 120
@@ -206,14 +207,21 @@ class PostgresCluster:
             ]
             for _ in range(_VERIFY_ATTEMPTS):
                 with suppress(*TRANSIENT):
-                    # A read makes each node catch up.
-                    await asyncio.gather(*(it.queues(exact=RECEIPTS) for it in clients))
-                    if self._compare(
-                        await asyncio.gather(*(it.cluster.verify() for it in clients))
-                    ):
+                    await asyncio.gather(*(it.queues(exact=RECEIPTS) for it in clients))  # connects
+                    if self._compare(await self._digests(clients)):
                         return
                 await asyncio.sleep(1)
         self._traffic.report(f"{HARNESS_ERROR}the nodes had no digests of the same entry")
+
+    async def _digests(self, clients: list[raftq.AsyncClient]) -> list[VerifyReply]:
+        """Hold the lock of the log while the nodes catch up and begin, because schedules never stop appending."""
+        async with _connection_to(self._deployment.primary.dsn) as connection:
+            await connection.execute("BEGIN; SELECT raftq.lock_log()")
+            await asyncio.sleep(_STILL_S / 2)
+            replies = asyncio.gather(*(it.cluster.verify() for it in clients))
+            await asyncio.sleep(_STILL_S / 2)
+            await connection.execute("ROLLBACK")
+        return await replies
 
     def _compare(self, replies: list[VerifyReply]) -> bool:
         """Report a difference. Return False if the replies cannot be compared."""
