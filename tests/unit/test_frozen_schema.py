@@ -9,7 +9,7 @@ import re
 from raftq_cluster.backends.postgres.schema import migrations
 
 # The checksum of each migration, by its number.
-FROZEN = {1: "f16c8cf8db9e632d39bf03a532607d495d33c2a2e6e801a77ab24de979f06f25"}
+FROZEN = {1: "515f12491a1d40852041251af9dd1394c219c858da4cdae234aaacee38e4b674"}
 
 
 def checksum(sql: str) -> str:

@@ -18,6 +18,7 @@ from django.db import connections, transaction
 from raftq.client.sync_client import Client
 from raftq.errors import PermissionDenied, RaftqError
 from raftq.model.tasks import Insert
+from raftq.model.values import epoch_ms
 
 # The delay of a task whose producer dies during the signal, or is that slow.
 DELAY_S: Final = 5
@@ -85,7 +86,7 @@ def store_and_announce(
     announce: Callable[[], object],
 ) -> None:
     """Store a task, and keep workers from starting it until ``announce`` has returned."""
-    is_late = insert.at is not None and insert.at > client.clock.time_ms() + DELAY_S * 1_000
+    is_late = epoch_ms(insert.at or 0) > client.clock.time_ms() + DELAY_S * 1_000
     is_delayed = not (is_late or insert.queue in _may_not_release)
     store(replace(insert, at=None, delay=DELAY_S) if is_delayed else insert)
     announce()

@@ -112,7 +112,7 @@ async def aended_jobs(app: JobApp, ids: Sequence[str]) -> Results:
 
 
 async def _read_results(ids: Sequence[str], client: AsyncClient) -> Results:
-    tasks = await through_outages(client, partial(client.tasks, id=ids, limit=len(ids)))
+    tasks = await through_outages(client, partial(client.tasks, id=ids))
     tasks_by_id = {task.id: task for task in tasks}
     return {id_: _result_of(id_, tasks_by_id.get(id_)) for id_ in ids}
 

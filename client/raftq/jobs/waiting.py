@@ -110,10 +110,7 @@ class AsCompleted(Iterator[J], AsyncIterator[J]):
         ids = {ref_of(job).id for job in jobs.values()}
         ended = []
         try:
-            tasks = {
-                task.id: task
-                for task in await client.tasks(id=ids, limit=len(ids), omit_values=True)
-            }
+            tasks = {task.id: task for task in await client.tasks(id=ids, omit_values=True)}
             ended = [at for at, job in jobs.items() if await _has_ended(client, job, tasks)]
         except RaftqError as error:
             if not (error.retryable and self._has_response):

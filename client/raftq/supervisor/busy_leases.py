@@ -42,9 +42,7 @@ class BusyLeases:
         claims = {it.task_id: it for it in self._shared.claims()}
         if not claims:
             return 0
-        tasks = await client.tasks(
-            id=claims, claimant=client.claimant, limit=len(claims), omit_values=True
-        )
+        tasks = await client.tasks(id=claims, claimant=client.claimant, omit_values=True)
         held = [it for it in tasks if claims[it.id].is_current(it, client.claimant)]
         self._cancelled = [claims[it.id] for it in held if it.cancelled]
         lease_s = self._shared.login.lease_s

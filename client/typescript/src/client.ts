@@ -223,7 +223,12 @@ export class Client<App = AnyApp> {
     checkOptions(options, ["timeoutMs", "signal"]);
     for (;;) {
       const page = await this.request(method, path, fields, options);
-      const { next } = page as { next?: string };
+      const { next, more } = page as { next?: string; more?: boolean };
+      if (more) {
+        // Without a cursor, a list of tasks is cut instead of paged.
+        fields = { ...fields, cursor: "0" };
+        continue;
+      }
       yield page;
       if (!next) return;
       fields = { ...fields, cursor: next };

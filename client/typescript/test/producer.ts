@@ -257,6 +257,15 @@ export function producerTests(port: number): void {
     assert.deepEqual(states.sort(), [...outcomes, "waiting"]);
   });
 
+  test("pages lists all tasks of a queue without a cursor", async () => {
+    const [queue, values] = [newQueue(), [] as unknown[]];
+    await client.modify({ inserts: [1, 2, 3].map((value) => ({ queue, value })) });
+    assert.equal((await client.request("GET", "/v1/tasks", { queue, limit: 2 })).more, true);
+    for await (const page of client.pages("GET", "/v1/tasks", { queue, limit: 2 }))
+      values.push(...page.tasks.map((it) => it.value));
+    assert.deepEqual(values.sort(), [1, 2, 3]);
+  });
+
   test("claim and modify handle plain tasks", async () => {
     const queue = newQueue();
     await client.modify({ inserts: [{ queue, value: "hello" }] });

@@ -78,6 +78,10 @@ class ServiceApi(Protocol):
         """Return a new task id."""
         ...
 
+    def now_ms(self) -> int:
+        """Return this node's estimate of the log time."""
+        ...
+
     def check_token(self) -> None:
         """Raise the ``Refusal`` ``unauthenticated`` if the client has no valid token, or no longer has one."""
         ...

@@ -81,7 +81,7 @@ def test_doc_namespaces_prints_counts():
     client = RecordingClient(namespaces=[counts])
     ran = invoke(client, "doc", "namespaces", "--prefix", "/n")
     assert json.loads(ran.out) == {"name": "/ns", "docs": 2, "claimed": 1, "sets": 1}
-    assert client.asked("namespaces")[0]["limit"] == 100_000
+    assert "limit" not in client.asked("namespaces")[0]  # the list is complete, or the call raises
 
 
 def test_modify_passes_doc_parts_unchanged(tmp_path):

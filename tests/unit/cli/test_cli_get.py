@@ -105,9 +105,11 @@ def test_get_lists_dependents():
     client = RecordingClient(tasks=[task("t1")], page=waiting)
     card = invoke(client, "get", "t1", "-o", "table").out
     assert "\nblocks    a, b and others: raftq task list --after t1\n" in f"{card}\n"
-    listed = invoke(client, "task", "list", "--after", "t1", "-o", "id")
-    assert listed.out.split() == ["a", "b"]
-    assert client.asked("page")[-1]["after"] == "t1"
+    # The list continues after a short page. This client returns the same page again.
+    listed = invoke(client, "task", "list", "--after", "t1", "--limit", "4", "-o", "id")
+    assert listed.out.split() == ["a", "b", "a", "b"]
+    asked = client.asked("page")[-1]
+    assert (asked["after"], asked["cursor"], asked["limit"]) == ("t1", "9", 2)
     assert invoke(client, "task", "list", "--after", "t1", "--id", "a").code == 2
 
 

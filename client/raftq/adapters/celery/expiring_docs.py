@@ -43,7 +43,7 @@ class ExpiringDocs:
         """Return the values of the docs that exist, by id."""
 
         async def read_some(some: Sequence[str]) -> list[Doc]:
-            return await client.docs.list(self.namespace, id=some, limit=MAX_IDS)
+            return await client.docs.list(self.namespace, id=some)
 
         docs: list[Doc] = []
         for start in range(0, len(ids), MAX_IDS):

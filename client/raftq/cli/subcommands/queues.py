@@ -77,4 +77,4 @@ def command(
             queues = client.queues(**names, sort=sort, limit=MAX_QUEUES)
         queues = [it for it in queues if everything or it.name in exact or not is_internal(it.name)]
         now_ms = client.time() if printer.is_table else 0  # only tables show ages
-        printer.rows(QUEUES, queues[:limit], now_ms=now_ms, total=len(queues))
+        printer.rows(QUEUES, queues[:limit], now_ms=now_ms, total=len(queues), limit=MAX_QUEUES)

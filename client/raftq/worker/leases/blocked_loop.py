@@ -108,9 +108,7 @@ async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[
     The versions in ``known`` may be outdated. The event loop may have sent a renewal, and then been blocked before it
     read the response.
     """
-    current = await client.tasks(
-        id=known, claimant=client.claimant, limit=len(known), omit_values=True
-    )
+    current = await client.tasks(id=known, claimant=client.claimant, omit_values=True)
     # Leave out a task whose claim count has changed. It was claimed again, so the known lease is lost.
     held = {
         task.id: replace(known[task.id], version=task.version)
@@ -121,7 +119,7 @@ async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[
     # neither the query above nor the upcoming renewal returns values.
     changed_ids = [task.id for task in held.values() if task.version != known[task.id].version]
     if changed_ids:
-        for task in await client.tasks(id=changed_ids, limit=len(changed_ids)):
+        for task in await client.tasks(id=changed_ids):
             if task.version == held[task.id].version:
                 held[task.id] = task
     return list(held.values())

@@ -530,7 +530,7 @@ class LeaseRenewer:
                 ids = [id_ for id_, _ in batch]
                 # Ignore errors here. If an error persists, the next renewal gets it too, and logs it.
                 with suppress(RaftqError):
-                    for task in await self._client.tasks(id=ids, limit=len(ids), omit_values=True):
+                    for task in await self._client.tasks(id=ids, omit_values=True):
                         batch.pop((task.id, task.version), None)
                     if changed := [lease for lease in batch.values() if lease.is_idle()]:
                         self._begin_renewal(changed)
@@ -659,7 +659,7 @@ class LeaseRenewer:
         claimant = self._client.claimant
 
         def read(_key: str) -> Awaitable[list[Task]]:
-            return self._client.tasks(id=ids, claimant=claimant, limit=len(ids))
+            return self._client.tasks(id=ids, claimant=claimant)
 
         try:
             tasks, _ = await self._retry(read, len(ids))

@@ -60,7 +60,7 @@ export const queues = cached(async () => {
 
 const counted = async (names) => (await read('/v1/job-counts', { exact: names })).functions.map(rowOf)
 
-// Completes rows of a truncated list, which may have a queue without its dead-letter queue.
+// Reads rows again if the list is truncated, because their queues may be missing from it.
 export async function completeRows(rows) {
   if (!queueList.isTruncated || !rows.length) return rows
   const found = new Map((await counted(rows.map(({ name }) => name))).map((row) => [row.name, row]))

@@ -46,7 +46,7 @@ const row = (each) => html`
 // record of its last run.
 async function withRuns(schedules, group) {
   const ids = schedules.map((each) => each.last_job).filter(Boolean)
-  const tasks = ids.length ? (await read('/v1/tasks', { id: ids, limit: ids.length, omit_values: true })).tasks : []
+  const tasks = ids.length ? (await read('/v1/tasks', { id: ids, omit_values: true })).tasks : []
   const latest = new Map([...new Set(schedules.map(({ queue }) => queue))].map((queue) =>
     [queue, recordsOrNone({ queue, group }, MAX_RECORDS)]))
   return Promise.all(schedules.map(async (each) => {

@@ -49,11 +49,12 @@ The response is dropped rather than delayed, because a delayed response would ke
 class _Builder(NamedTuple):
     """Stands in for the service when operations are built in a thread. Implements ``requests.Builder``.
 
-    It has its own id generator, because the service's generator is not thread-safe.
+    It has its own id generator and a fixed time, because the service's generator and clock are not thread-safe.
     """
 
     limits: Limits
     new_id: Callable[[], str]
+    now_ms: Callable[[], int]
 
 
 async def decode_large(service: ServiceApi, body: bytes, type_: type[T]) -> T:
@@ -122,7 +123,8 @@ async def build(
     """Call ``function`` to convert a request document to operations. For a large request, call it in a thread."""
     if not is_large:
         return function(service, document)
-    run = partial(function, _Builder(service.limits, id_source()), document)
+    now_ms = service.now_ms()
+    run = partial(function, _Builder(service.limits, id_source(), lambda: now_ms), document)
     return await service.quotas.thread_scheduler.run(service.tenant, run)
 
 

@@ -513,7 +513,7 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
         step for step in workflow.steps if step.state == "open" and _CHILD_ID.fullmatch(step.child)
     )
     if by_id := {step.child: step for step in islice(children, _MAX_OPEN_CHILDREN)}:
-        request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
+        request = wire.TasksRequest(id=list(by_id), omit_values=True)
         for child in (await store.ask("tasks", request)).tasks:
             # Verify that the task really is a child of this workflow. The ids come from the journal, which a client can
             # forge.

@@ -621,6 +621,8 @@ BEGIN
     v_mistake := CASE
         WHEN task ? 'at' AND delay_ms <> 0 THEN 'at most one of at and delay_ms may be given'
         WHEN (task->'at')::bigint NOT BETWEEN 0 AND 9007199254740991 THEN 'at is in milliseconds, from 0 to 2^53 - 1'
+        WHEN (task->'at')::bigint BETWEEN 1000000000 AND 9999999999
+            THEN 'at looks like Unix seconds, but a time is in milliseconds since the epoch'
         WHEN least(delay_ms, (task->'expires_ms')::bigint, (task->'keep_ms')::bigint) < 0
             OR greatest(delay_ms, (task->'expires_ms')::bigint, (task->'keep_ms')::bigint) > max_duration_ms
             THEN 'delay_ms, expires_ms and keep_ms are from 0 to ten years'

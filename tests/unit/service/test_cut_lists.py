@@ -1,0 +1,127 @@
+"""Every verb with a ``limit`` says when it has cut its list, also through shards."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+from tests.support.in_process.shard_pair import client_of, joined_shards
+
+from raftq import DocInsert, Insert, TooLarge
+from raftq.client.apis import diagnostics, groups
+from raftq.client.async_client import calls_of
+from raftq.wire import documents
+from raftq.wire.verbs import SPECS
+from raftq_cluster.service.jobs import listing
+
+pytestmark = pytest.mark.asyncio
+
+# For each verb whose reply has ``more``: the fields of a request that matches three items, and the name of their list.
+LISTS = {
+    "tasks": ({"queue": "/mail/a"}, "tasks"),
+    "docs": ({"namespace": "/mail/a"}, "docs"),
+    "groups": ({"queue": "/mail/a"}, "groups"),
+    "queues": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "queues"),
+    "job_counts": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "functions"),
+    "namespaces": ({}, "namespaces"),
+    "failures": ({}, "failures"),
+    "durations": ({}, "queues"),
+}
+QUEUES = ("/mail/a", "/mail/b", "/shop/a")
+
+
+async def fill(client):
+    """Give each of ``QUEUES`` a failed task, and three ready tasks and docs."""
+    for queue in QUEUES:
+        await client.put(queue)
+        (task,) = await client.claim(queue)
+        await client.dead_letter(task, "boom")
+        await client.modify(
+            inserts=[Insert(queue, group=name) for name in "xyz"],
+            doc_inserts=[DocInsert(queue, name) for name in "xyz"],
+        )
+
+
+@asynccontextmanager
+async def sharded_client():
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        yield client
+
+
+async def check_more(client, name):
+    spec, (fields, items) = SPECS[name], LISTS[name]
+    whole = 6 if name == "job_counts" else 3  # its limit counts the dead-letter queues too
+    for limit in (1, 2, whole):
+        reply = await calls_of(client).reply(name, spec.request(**fields, limit=limit), spec.reply)
+        count = len(getattr(reply, items))
+        assert (count <= limit, count < 3, reply.more is True) == (True, *[limit < whole] * 2)
+
+
+async def test_every_verb_with_a_limit_has_a_cursor_or_more():
+    limited = [spec for spec in SPECS.values() if "limit" in spec.request.__struct_fields__]
+    fields = {spec.name: set(spec.reply.__struct_fields__) for spec in limited}
+    del fields["claim"]  # it takes tasks, and is no list
+    assert [name for name in fields if not fields[name] & {"next", "cursor", "more"}] == []
+    assert {name for name in fields if "more" in fields[name]} == set(LISTS)
+
+
+@pytest.mark.parametrize("name", LISTS)
+async def test_list_has_more_only_if_it_is_cut(client, name):
+    await fill(client)
+    await check_more(client, name)
+
+
+@pytest.mark.parametrize("name", LISTS)
+async def test_merged_list_has_more_only_if_it_is_cut(name):
+    async with sharded_client() as client:
+        await fill(client)
+        await check_more(client, name)
+
+
+async def test_merged_list_has_more_if_only_another_shard_has_cut():
+    async with sharded_client() as client:
+        await client.put_many(Insert(queue) for queue in QUEUES[:2])
+        spec = SPECS["queues"]
+        assert (await calls_of(client).reply("queues", spec.request(limit=1), spec.reply)).more
+
+
+async def test_tasks_by_id_ignores_limit_across_shards():
+    async with sharded_client() as client:
+        ids = [(await client.put(queue)).id for queue in QUEUES]
+        request = documents.TasksRequest(id=ids, limit=1)
+        reply = await calls_of(client).reply("tasks", request, documents.TasksReply)
+        assert ([task.id for task in reply.tasks], bool(reply.more)) == (ids, False)
+
+
+@pytest.mark.parametrize(
+    "list_of",
+    [
+        lambda client, **limit: client.queues(**limit),
+        lambda client, **limit: client.jobs.counts(**limit),
+        lambda client, **limit: client.docs.namespaces(**limit),
+        lambda client, **limit: client.groups.list("/mail/a", **limit),
+        lambda client, **limit: client.diagnostics.failures(**limit),
+        lambda client, **limit: client.diagnostics.durations(**limit),
+    ],
+)
+async def test_client_list_without_limit_is_complete_or_raises(client, monkeypatch, list_of):
+    await fill(client)
+    assert len(await list_of(client)) >= 3
+    monkeypatch.setattr(documents, "MAX_LISTED_NAMES", 1)
+    monkeypatch.setattr(groups, "MAX_GROUPS", 1)
+    monkeypatch.setattr(diagnostics, "MAX_FAILURES", 1)
+    monkeypatch.setattr(diagnostics, "MAX_DURATIONS", 1)
+    with pytest.raises(TooLarge):
+        await list_of(client)
+    assert len(await list_of(client, limit=1)) == 1
+
+
+async def test_job_counts_are_complete_for_a_function_at_the_limit(client):
+    await fill(client)
+    (counts,) = await client.jobs.counts(limit=1)
+    assert (counts.name, counts.waiting, counts.failed) == ("/mail/a", 3, 1)
+
+
+async def test_jobs_lists_failed_tasks_whose_errors_are_beyond_the_limit(client, monkeypatch):
+    monkeypatch.setattr(listing, "MAX_FAILURES", 1)
+    for queue in ("/shop/x", "/shop/y"):
+        await client.dead_letter(await client.put("/shop/a"), "boom", queue=queue)
+    assert len((await client.jobs.list("/shop", state="failed")).tasks) == 2
