@@ -93,6 +93,20 @@ async def test_append_of_a_logged_batch_shows_that_its_reply_is_full(database: D
         assert log_connection.is_full_reply(await log.append(START, own, None, None))
 
 
+async def test_append_of_a_logged_batch_returns_a_large_reply_after_a_failover(
+    database: Database,
+) -> None:
+    """Such an append starts no epoch, so the read after it begins with the notice ``NEW_SERVER``."""
+    large, own = batch_of(100_000), batch_of(1)
+    with closing(await opened(database)) as log:
+        await log.append(START, large, None, None)
+        logged = await log.append(START, own, None, None)
+    async with connection_to(database) as person:
+        await person.execute(f"UPDATE {database.schema}.log SET server = 'old' || server")
+    with closing(await opened(database)) as log:
+        assert await log.append(START, own, None, None) == logged
+
+
 @pytest.mark.parametrize("error", [NotInLogError, ConnectionError])
 async def test_write_is_unknown_if_the_read_after_its_commit_fails(
     database: Database, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
