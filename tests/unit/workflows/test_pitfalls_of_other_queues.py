@@ -7,6 +7,9 @@ from unittest.mock import patch
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.in_process.services import ask, started
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import RaftNode
 
 import raftq
 from raftq.testing import InMemoryApp
@@ -320,3 +323,192 @@ def test_rate_is_not_refilled_by_new_worker_or_other_setting(app, jobs, log):
     assert len(log) == 3
     jobs.advance("20m")
     assert len(log) == 4
+
+
+def test_dependent_keeps_its_priority_over_backlog(app, jobs, log):
+    # GigQ 0.5.1: a job with dependencies runs after all others, whatever its priority.
+    @app.job(max_running=1, order="priority")
+    async def work(name: str) -> None:
+        log.append(name)
+
+    for _ in range(10):
+        work.enqueue("backlog")
+    charge = work.options(priority=9).enqueue("charge")
+    work.options(priority=9, after=[charge]).enqueue("ship")
+    jobs.advance()
+    assert log == ["charge", "ship"] + ["backlog"] * 10
+
+
+def test_dependents_run_after_requeued_dependency_succeeds(app, jobs, log):
+    # Slurm 22.05.8: a job array stays failed even if its failed element succeeds after a requeue.
+    @app.job(keep="1d")
+    async def work(name: str) -> None:
+        log.append(name)
+        if log == ["flaky"]:
+            raise raftq.Reject("declined")
+
+    flaky, slow = work.enqueue("flaky"), work.options(delay="1h").enqueue("slow")
+    dependent = work.options(after=[flaky, slow])
+    dependent.enqueue("early")
+    jobs.advance()
+    flaky.requeue()
+    jobs.advance("1h")
+    dependent.enqueue("late")
+    jobs.advance()
+    assert log == ["flaky", "flaky", "slow", "early", "late"]
+
+
+def test_timeout_excludes_wait_in_queue(app, jobs):
+    # plainjob 0.0.14: the time in the queue counts toward a job's timeout.
+    @app.job(timeout="1h", attempts=1, keep="1d")
+    async def render() -> None:
+        await settle()  # an expired timeout would interrupt the job here
+
+    handle = render.enqueue()
+    jobs.queue.clock.jump(2 * HOUR_MS)
+    jobs.advance()
+    assert handle.status().state == "finished"
+
+
+def test_resumed_queue_runs_backlog_concurrently(app, jobs, log):
+    # better-queue 3.8.12: after a pause, the backlog runs serially despite a concurrency of 2.
+    pair = asyncio.Barrier(2)
+
+    @app.job(max_running=2)
+    async def render() -> None:
+        await pair.wait()
+        log.append("render")
+
+    @app.job
+    def resume() -> None:  # a job, so that the worker is already waiting
+        log.append("resume")
+        app.client.configure(render.queue, paused=False)
+
+    app.client.configure(render.queue, paused=True)
+    for _ in range(10):
+        render.enqueue()
+    resume.options(delay="1m").enqueue()
+    jobs.advance("2m")
+    assert log == ["resume"] + ["render"] * 10
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_schedule_keeps_arguments_that_were_set_during_run(app, jobs, log, fails):
+    # Quartz 2.3.2: the end of a run writes the job's old data over an edit.
+    @app.job
+    async def sync(url: str) -> None:
+        log.append(url)
+        if len(log) == 1:
+            await acme.aschedule("1h", "new")
+            if fails:
+                raise raftq.RetryError("busy", delay="90m")
+
+    acme = sync.options(key="acme")
+    acme.schedule("1h", "old")
+    jobs.advance("3h")
+    assert log == ["old", "new", "new"]
+
+
+def test_schedule_that_is_resumed_after_its_end_has_no_run(app, jobs, log):
+    # Quartz 2.3.2: a missed run fires after the end time of its trigger.
+    @app.job
+    async def report() -> None:
+        log.append("report")
+
+    end = datetime(2030, 1, 1, 2, tzinfo=UTC)
+    report.options(key="acme").schedule(raftq.Schedule("1h", end=end))
+    app.client.schedules.pause(report.queue, "acme")
+    jobs.advance("3h")
+    app.client.schedules.resume(report.queue, "acme")
+    jobs.advance("2h")
+    assert (log, app.client.schedules.list()) == ([], [])
+
+
+def test_schedule_stays_deleted_after_its_run_fails(app, jobs, log):
+    # @sap/cds 10.2.2: a failing attempt restores a schedule that was deleted while it ran.
+    @app.job(attempts=3, backoff="1s")
+    async def report() -> None:
+        log.append(raftq.current_job().id)
+        if len(log) == 1:
+            await report.aunschedule("acme")
+        raise OSError("down")
+
+    report.options(key="acme").schedule("1h")
+    jobs.advance("4h")
+    assert (log, app.client.schedules.list()) == ([log[0]] * 3, [])
+
+
+def test_renew_reports_task_lost_after_rival_has_released_it(app, jobs):
+    # aioredlock 0.7.3: an expired lock can be extended although a rival has held it in between.
+    app.client.put("locks")
+    (task,) = app.client.claim("locks", lease="10s")
+    jobs.queue.clock.jump(11_000)
+    with jobs.queue.client() as rival:
+        assert rival.release(*rival.claim("locks"))
+    assert [lost.id for lost in app.client.renew([task]).lost] == [task.id]
+
+
+def test_job_that_replaces_itself_keeps_its_delay_after_failure(app, jobs, log):
+    # @sap/cds 10.2.2: once a self-scheduling poller has failed, any other message makes it run.
+    @app.job(attempts=3, backoff="1s")
+    async def poll() -> None:
+        log.append(jobs.queue.clock.time_ms() // HOUR_MS % 24)
+        if len(log) % 2:
+            raise OSError("down")
+        await poll.options(key="feed", replace=True, delay="1h").aenqueue()
+
+    @app.job
+    async def other() -> None:
+        pass
+
+    poll.options(key="feed").enqueue()
+    other.options(delay="30m").enqueue()
+    jobs.advance("210m")
+    assert log == [0, 0, 1, 1, 2, 2, 3, 3]
+
+
+def test_replacement_does_not_inherit_attempts_or_backoff(app, jobs, log):
+    # @sap/cds 10.2.2: a rescheduled task takes over the attempt count of the one that it replaces.
+    @app.job(attempts=3, backoff="1m")
+    async def sync(name: str) -> None:
+        log.append(name)
+        raise OSError("down")
+
+    sync.options(key="acme").enqueue("old")
+    jobs.advance()
+    sync.options(key="acme", replace=True, delay="1d").enqueue("new")
+    jobs.advance("23h")
+    assert log == ["old"]
+    jobs.advance("2h")
+    assert log == ["old", "new", "new", "new"]
+
+
+def test_failures_do_not_add_up_across_jobs_with_one_key(app, jobs, log):
+    # better-queue 3.8.12: an id keeps its failure count after a success.
+    @app.job(attempts=2, backoff="1s", keep="1d")
+    async def sync(number: int) -> None:
+        log.append(number)
+        if log.count(number) == 1:
+            raise OSError("down")
+
+    for number in range(3):
+        handle = sync.options(key="acme", replace=True).enqueue(number)
+        jobs.advance("1m")
+        assert (handle.status().state, log.count(number)) == ("finished", 2)
+
+
+@pytest.mark.asyncio
+async def test_restarted_node_wakes_claim_for_delayed_task():
+    # @sap/cds 10.2.2: after a restart, a delayed task has no timer, and waits for other traffic.
+    node = RaftNode(VirtualDisk())
+    async with started(node.backend) as service:
+        await ask(service, "modify", inserts=[{"queue": "q", "id": "late", "delay_ms": 20_000}])
+    node = node.next_incarnation()
+    async with started(node.backend) as service:
+        node.clocks.pass_ms(19_999)  # the node's timer runs in real time
+        claim = asyncio.create_task(ask(service, "claim", queues=["q"], wait_ms=60_000))
+        await settle()
+        assert not claim.done()
+        node.clocks.pass_ms(1)
+        reply = await asyncio.wait_for(claim, 30)  # before the long poll ends by itself
+    assert [task.id for task in reply.tasks] == ["late"]

@@ -184,3 +184,47 @@ def test_replay_compares_only_dict_keys_that_both_arguments_have(app, jobs, new)
     handle.send("paid")
     jobs.advance()
     assert "apple" in handle.result()
+
+
+def test_replay_notices_argument_that_has_moved_into_list(app, jobs):
+    # Jug 2.7.0: total([50], 20) and total([50, 20]) share one cached result.
+    def total(prices: list[int], discount: int = 0) -> int:
+        return sum(prices) - discount
+
+    def release(*arguments):
+        async def order(flow) -> None:
+            await flow.step(total, *arguments)
+            await flow.receive("paid")
+
+        return deploy(app, order)
+
+    handle = release([50], 20).enqueue()
+    jobs.advance()
+    release([50, 20])
+    handle.send("paid")
+    jobs.advance()
+    problem = handle.read().waits.problem
+    assert problem.code == "code_changed"
+    assert "[50]" in problem.text
+    assert "[50,20]" in problem.text.replace(" ", "")
+
+
+def test_map_keeps_positions_of_items_that_return_none(app, jobs):
+    # AWS durable execution SDK for JavaScript 2.4.0: map drops the items without a result.
+    @app.job
+    async def look_up(number: int) -> int | None:
+        if number < 0:
+            decline()
+        return None if number % 2 else number
+
+    @app.workflow
+    async def order(flow) -> tuple[list[int | None], list[str]]:
+        plain = await flow.map(look_up, [0, 1, 2])
+        mixed = await flow.map(look_up, [1, 3, -1, 5], return_exceptions=True)
+        await flow.sleep("1m")
+        return plain, [type(result).__name__ for result in mixed]
+
+    handle = order.enqueue()
+    jobs.advance()
+    jobs.advance("1m")  # a new worker replays the journal
+    assert handle.result() == ([0, None, 2], ["NoneType", "NoneType", "Reject", "NoneType"])
