@@ -99,7 +99,8 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     sender is the token's name, or ``claimant`` without tokens. For five minutes, a retry by ``key``
     gets the first response, even if another workflow has the key by then.
 
-    ``meta`` has the time zones and unset fields in ``value``, and counts towards its size. Only Python needs it.
+    ``meta`` has the time zones and unset fields in ``value``, and its digest if it has sets. It counts towards the
+    size of the value. Only Python needs it.
 
     ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
     has consumed or dropped the signal, or has answered it if it is an update, and otherwise after that time. To wait

@@ -4,6 +4,8 @@
   version: ``wait_for`` starts an asyncio task in 3.11, but not from 3.12 on.
 - Timers are grouped by purpose: for example, sleeps form one group, and the timeouts for one signal form another.
   Within a group, timers are normally paired in order, because new workflow code may have changed their times.
+- A deploy that adds a name to a ``receive_any`` can change the purpose of its timeout. The timeouts of all signals in
+  the entry then form one group.
 - If a different Python version wrote the entry and no timer's time has changed, timers are paired by time.
 """
 
@@ -14,7 +16,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from raftq.wire.journal.entries import JournalEntry, Row
+from raftq.wire.journal.entries import SIGNAL_TIMEOUT, JournalEntry, Row
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.values import outlines_match
 
@@ -57,14 +59,22 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
 
     The keys of the result are indexes into ``entry.commands``. Raise CodeChanged if the match is ambiguous.
     """
+    rows = {index: row for index, row in enumerate(entry.commands) if row.kind == "timer"}
+    if not rows:
+        return {}
+    timers = [command for command in pending if command.row.kind == "timer"]
+    missing = _signal_timeouts(rows.values()) - _signal_timeouts(timer.row for timer in timers)
+
+    def purpose_of(row: Row) -> tuple[str, str]:
+        is_merged = has_all_timers and missing and row.digest.startswith(SIGNAL_TIMEOUT)
+        return row.name, SIGNAL_TIMEOUT if is_merged else row.digest
+
     purposes: dict[tuple[str, str], dict[int, int]] = {}
-    for index, row in enumerate(entry.commands):
-        if row.kind == "timer":
-            purposes.setdefault((row.name, row.digest), {})[index] = row.arguments
-    timers = [command for command in pending if command.row.kind == "timer"] if purposes else []
+    for index, row in rows.items():
+        purposes.setdefault(purpose_of(row), {})[index] = row.arguments
     paired: dict[int, C] = {}
     for purpose, times in purposes.items():
-        asked = [timer for timer in timers if (timer.row.name, timer.row.digest) == purpose]
+        asked = [timer for timer in timers if purpose_of(timer.row) == purpose]
         real = [timer for timer in asked if not timer.is_placeholder]
         asked = real if len(real) >= len(times) else asked
         changed = Counter(times.values()) - Counter(timer.row.arguments for timer in asked)
@@ -75,6 +85,10 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
         else:
             paired |= zip(times, asked, strict=False)
     return paired
+
+
+def _signal_timeouts(timers: Iterable[Row]) -> Counter[str]:
+    return Counter(row.digest for row in timers if row.digest.startswith(SIGNAL_TIMEOUT))
 
 
 def _by_time(times: dict[int, int], asked: Sequence[C]) -> dict[int, C]:

@@ -322,6 +322,7 @@ def _value_of(signal: wire.Signal, type_: Any, memo: Memo) -> Any:
     # Do not trust the "validated" flag, because any sender could set it to skip validation.
     stored.meta.pop("validated", None)
     stored.meta.pop("typed", None)
+    stored.meta.pop("digest", None)
     try:
         return unpack(stored, type_, "value", memo=memo)
     except TypeError as error:

@@ -71,5 +71,7 @@ class Receivers:
         self._new = []
 
     def _receiving(self) -> list[list[str]]:
-        distinct = islice(dict.fromkeys(map(tuple, self.waiting.values())), wire.MAX_NOTED_RECEIVES)
+        # Sort the names, because the timeline identifies a wait by them, and finds its timeout by the smallest.
+        waits = (tuple(sorted(types)) for types in self.waiting.values())
+        distinct = islice(dict.fromkeys(waits), wire.MAX_NOTED_RECEIVES)
         return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
