@@ -55,7 +55,10 @@ export interface EnqueueOptions extends RunOptions {
   ifKeyExists?: wire.Insert["if_key_exists"];
   delayMs?: number | undefined;
   at?: Date | number | undefined;
-  /** The ids of jobs that must succeed first, or with `afterNeeds: "end"` only end. */
+  /**
+   * The ids of jobs that must succeed first, or with `afterNeeds: "end"` only end.
+   * A job that no longer exists counts as succeeded, even if it was replaced or has expired without running.
+   */
   after?: string[] | undefined;
   afterNeeds?: wire.Insert["after_needs"];
 }

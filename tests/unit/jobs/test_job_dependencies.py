@@ -14,7 +14,7 @@ from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, Job, JobFailed, JobNotFound, Reject, Unavailable, current_job
 from raftq.jobs.functions import prepare
-from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.worker.worker import control_of
 
 clock = ManualClock()
@@ -282,3 +282,22 @@ async def test_worker_retries_writing_limits_and_schedules_after_outage() -> Non
         worker.stop_now()
         await running
         assert written == [1, 0]
+
+
+def test_after_in_batch_waits_for_each_later_replacement() -> None:
+    wiki, runs = App("/wiki"), []
+
+    @wiki.job(keep="1d")
+    async def work(name: str) -> None:
+        runs.append(name)
+
+    with InMemoryApp(wiki) as jobs:
+        save = work.options(key="page", replace=True, delay="6s")
+        with wiki.batch():
+            announce = work.options(after=[save.enqueue("v1")])
+            announce.enqueue("batched")
+        save.enqueue("v2")
+        save.enqueue("v3")
+        announce.enqueue("late")  # its dependency is gone, and counts as succeeded
+        jobs.advance("6s")
+    assert runs == ["late", "v3", "batched"]
