@@ -67,7 +67,8 @@ class Schedule:
         jitter: delay each run by a different time of up to this length, so that not all schedules run at once.
             If it is longer than the time between two runs, some runs are skipped.
         start: no run before this time; a datetime without a time zone is local time.
-        end: no run after this time, except one that ``jitter`` has delayed.
+        end: the last time for which a run is enqueued. A run can still start later if it was missed, waits in the
+            queue or has ``jitter``. To limit how late it starts, give the function ``expires``.
         overlap: if false, skip a run while the last one is running. While that is waiting, runs are always skipped.
 
     Raises:
