@@ -128,9 +128,13 @@ class TaskLog:
         if change.reason_code == "step_failed":
             # Leave out the error, because it was already logged when the step failed.
             self(logging.INFO, "%s is waiting to retry a step", name, seconds=took_s)
+        elif change.err and change.suspend:
+            # A workflow is deadlocked, cannot enqueue its children, or waits too long for its leftover work. Leave out
+            # the pause, because it is only the latest time at which the workflow wakes.
+            self(logging.WARNING, "%s is stuck: %s", name, printable(change.err))
         elif change.err:
-            # Warn, because the task cannot proceed. For example, this worker's code does not match the task, the
-            # workflow is deadlocked, or the node has refused the workflow's children or step results.
+            # Warn, because the task cannot proceed. For example, this worker's code does not match the task, or the
+            # node has refused a workflow's step results.
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
