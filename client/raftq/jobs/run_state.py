@@ -23,7 +23,7 @@ from raftq.jobs.handles import Job, ref_of
 from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
 from raftq.model.task_logs import add_emits, add_log_parts
-from raftq.model.tasks import Insert, Modification, Task, versions_of
+from raftq.model.tasks import Insert, Modification, Task, check_modification, versions_of
 from raftq.model.values import decode_json, encode_json
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
@@ -216,8 +216,12 @@ class RunState:
 
     def add_modification(self, modification: Modification) -> None:
         """Add a modification to the commit that finishes the job. Raise ``Reject`` if that commit gets too large."""
-        modification = with_lists(modification)
-        self._add_to_size(modification)
+        try:
+            modification = with_lists(modification)
+            self._add_to_size(modification)
+        except (AttributeError, TypeError):
+            check_modification(modification)
+            raise
         self._modifications.append(modification)
 
     def _add_to_size(self, modification: Modification) -> None:

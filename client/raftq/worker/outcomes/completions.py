@@ -16,7 +16,7 @@ from typing import Final, Literal
 from msgspec import UNSET
 
 from raftq.model.task_logs import Emit
-from raftq.model.tasks import Change, Delete, Modification, Target, Task
+from raftq.model.tasks import Change, Delete, Modification, Target, Task, check_modification
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
 from raftq.wire.printable import printable
 from raftq.worker.calls.handlers import UNCHANGED, Contents, HandlerFunction
@@ -65,15 +65,19 @@ class Completion:
             if log or self.result is not UNSET:
                 return Delete(id_, version, result=self.result, log=log)
             return Target(id_, version)
-        changes = [
-            _update_own_change(change, version, unwritten, log) if change.id == id_ else change
-            for change in modification.changes
-        ]
-        deletes = [
-            _update_own_delete(delete, version, log) if delete.id == id_ else delete
-            for delete in modification.deletes
-        ]
-        depends = [target for target in modification.depends if target.id != id_]
+        try:
+            changes = [
+                _update_own_change(change, version, unwritten, log) if change.id == id_ else change
+                for change in modification.changes
+            ]
+            deletes = [
+                _update_own_delete(delete, version, log) if delete.id == id_ else delete
+                for delete in modification.deletes
+            ]
+            depends = [target for target in modification.depends if target.id != id_]
+        except AttributeError:
+            check_modification(modification)
+            raise
         touched = {part.id for part in (*modification.changes, *modification.deletes)}
         if id_ not in touched:
             deletes.append(_update_own_delete(Target(id_, version), version, log))
