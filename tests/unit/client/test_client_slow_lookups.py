@@ -1,6 +1,7 @@
 """A slow name lookup delays the calls of the client and of the command, but does not prevent them."""
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -107,8 +108,12 @@ async def test_slow_lookup_does_not_extend_the_retries_of_a_key_that_earlier_cal
 
 
 async def run_command(*arguments: str) -> None:
-    run = CliRunner().invoke
+    run, others = CliRunner().invoke, set(threading.enumerate())
     result = await asyncio.to_thread(run, root, arguments, obj=invocation.Invocation())
+    # ``raftq cluster`` leaves its calls to the other nodes running. They would reach the fakes of later tests.
+    for thread in set(threading.enumerate()) - others:
+        if thread.name == "raftq-executor":
+            await asyncio.to_thread(thread.join)
     assert result.exit_code == 0, result.output
 
 
