@@ -37,6 +37,8 @@ jobs:
         include:  # at full size, these need more disk space or time than a runner has
           - {suite: backlog, arguments: --scale 0.1}
           - {suite: powercuts, arguments: --every 10 --one-variant --jobs 4}
+          # A release differs on purpose, so check only that the comparison works and is repeatable.
+          - {suite: differences, arguments: HEAD}
     env: {CI: "true", RAFTQ_TEST_SCALE: "0.1"}
     steps:
       - uses: actions/checkout@v6

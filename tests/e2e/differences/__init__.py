@@ -1,0 +1,1 @@
+"""``scripts/e2e differences``: compare the responses and the logged bytes of two builds."""
