@@ -37,7 +37,7 @@ _SQL_S: Final = 20.0  # for a transaction or a sample
 _SAMPLE_S: Final = 5.0
 _ROLLBACK_SHARE: Final = 0.15
 _OLD_SNAPSHOT_SHARE: Final = 0.2  # of a cycle: one minute
-_VERIFY_ATTEMPTS: Final = 30
+_VERIFY_ATTEMPTS: Final = 10
 _VERIFY_S: Final = 120
 _STILL_S: Final = 1.0  # the log stands still for less time than makes a node unready
 _CLIENTS: Final = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
@@ -66,6 +66,14 @@ async def _connection_to(dsn: str) -> AsyncIterator[asyncpg.Connection]:
         yield connection
     finally:
         connection.terminate()
+
+
+async def _digest_of(client: raftq.AsyncClient) -> VerifyReply:
+    async with asyncio.timeout(_VERIFY_S):
+        reply = await client.cluster.verify()
+        while reply.members[0].state == "pending":
+            reply = await client.cluster.verify(reply.entry)
+    return reply
 
 
 class PostgresCluster:
@@ -202,7 +210,7 @@ class PostgresCluster:
                 self._traffic.report(f"replicas differ: {name} has logged a mismatch of the hashes")
         async with AsyncExitStack() as stack:
             clients = [
-                await stack.enter_async_context(raftq.AsyncClient(node.http_url, timeout=_VERIFY_S))
+                await stack.enter_async_context(raftq.AsyncClient(node.http_url))
                 for node in self.processes().values()
             ]
             for _ in range(_VERIFY_ATTEMPTS):
@@ -218,7 +226,7 @@ class PostgresCluster:
         async with _connection_to(self._deployment.primary.dsn) as connection:
             await connection.execute("BEGIN; SELECT raftq.lock_log()")
             await asyncio.sleep(_STILL_S / 2)
-            replies = asyncio.gather(*(it.cluster.verify() for it in clients))
+            replies = asyncio.gather(*map(_digest_of, clients))
             await asyncio.sleep(_STILL_S / 2)
             await connection.execute("ROLLBACK")
         return await replies
