@@ -65,6 +65,7 @@ class Command(OrderedFuture):
     # Whether this timer stands in for a timeout that the current code does not set. A replay creates such timers,
     # because the journal may contain timeouts from an older version of the code.
     is_placeholder = False
+    signal_names: tuple[str, ...] = ()  # for the timeout of a ``receive``: what that waits for
     cancelled_at = 0  # the loop's ``event_count`` when the command was cancelled
     # For the timer of an asyncio timeout: the task that set it.
     task: asyncio.Task[Any] | None = None

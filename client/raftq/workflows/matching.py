@@ -4,8 +4,8 @@
   version: ``wait_for`` starts an asyncio task in 3.11, but not from 3.12 on.
 - Timers are grouped by purpose: for example, sleeps form one group, and the timeouts for one signal form another.
   Within a group, timers are normally paired in order, because new workflow code may have changed their times.
-- A deploy that adds a name to a ``receive_any`` can change the purpose of its timeout. The timeouts of all signals in
-  the entry then form one group.
+- A deploy that adds a name to a ``receive_any`` changes the purpose of its timeout. The old and the new purposes of
+  such waits form one group.
 - If a different Python version wrote the entry and no timer's time has changed, timers are paired by time.
 """
 
@@ -16,7 +16,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from raftq.wire.journal.entries import SIGNAL_TIMEOUT, JournalEntry, Row
+from raftq.wire.journal.entries import SIGNAL_TIMEOUT, JournalEntry, Row, name_hashes
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.values import outlines_match
 
@@ -26,6 +26,7 @@ PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 class _Asked(Protocol):
     row: Row
     is_placeholder: bool
+    signal_names: tuple[str, ...]
 
 
 C = TypeVar("C", bound=_Asked)
@@ -63,11 +64,10 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
     if not rows:
         return {}
     timers = [command for command in pending if command.row.kind == "timer"]
-    missing = _signal_timeouts(rows.values()) - _signal_timeouts(timer.row for timer in timers)
+    widened = _widened_waits(rows.values(), timers) if has_all_timers else set()
 
     def purpose_of(row: Row) -> tuple[str, str]:
-        is_merged = has_all_timers and missing and row.digest.startswith(SIGNAL_TIMEOUT)
-        return row.name, SIGNAL_TIMEOUT if is_merged else row.digest
+        return row.name, SIGNAL_TIMEOUT if row.digest in widened else row.digest
 
     purposes: dict[tuple[str, str], dict[int, int]] = {}
     for index, row in rows.items():
@@ -87,8 +87,20 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
     return paired
 
 
-def _signal_timeouts(timers: Iterable[Row]) -> Counter[str]:
-    return Counter(row.digest for row in timers if row.digest.startswith(SIGNAL_TIMEOUT))
+def _widened_waits(rows: Iterable[Row], timers: Sequence[_Asked]) -> set[str]:
+    """Return the old and the new purposes of the timeouts whose waits now receive further signals."""
+    recorded = Counter(row.digest for row in rows if row.digest.startswith(SIGNAL_TIMEOUT))
+    if not recorded:
+        return set()
+    asked = Counter(timer.row.digest for timer in timers)
+    purposes = set()
+    for old in recorded - asked:
+        hashes = set(old.removeprefix(SIGNAL_TIMEOUT).split())
+        for timer in timers:
+            new = timer.row.digest
+            if asked[new] > recorded[new] and hashes.issubset(name_hashes(timer.signal_names)):
+                purposes |= {old, new}
+    return purposes
 
 
 def _by_time(times: dict[int, int], asked: Sequence[C]) -> dict[int, C]:

@@ -22,6 +22,7 @@ from tests.support.in_process.node import ManualClock, running
 from tests.support.in_process.services import ask
 from tests.support.samples import bounded
 
+from raftq.wire.journal.entries import signal_timeout
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
@@ -127,7 +128,7 @@ def generated(seed: int, size: int) -> Journal:
         ]  # fmt: skip
         commands = [
             [*STEP, "", "", number], ["workflow", "/w", 0, "", f"{at:x}"], ["job", "/j", 0, "", "", 0, number, 1],
-            ["timer", "", 1, "signal a"], ["timer", "timeout", 1],
+            ["timer", "", 1, signal_timeout(("a",))], ["timer", "timeout", 1],
         ]  # fmt: skip
         return [
             *[("in", [it]) for it in events], *[("out", [it]) for it in commands], ("cancelled", [number]),
@@ -193,7 +194,11 @@ async def test_journal_readers_leave_long_journal_to_a_thread() -> None:
 async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.service.workflows.timelines.MAX_ROWS", 3)
     events = [["signal", "a", 1], ["crashed", 1]] * 5
-    commands = [*[STEP] * 3, ["job", "/j", 0, "", "", 0, 1], ["timer", "", 9, "signal b"]]
+    commands = [
+        *[STEP] * 3,
+        ["job", "/j", 0, "", "", 0, 1],
+        ["timer", "", 9, signal_timeout(("b",))],
+    ]
     first = START | {"out": commands, "waiting": [["b"]]}
     report = await report_of([first, {"t": 2, "in": [*events, ["done", 4]]}])
     assert (report.maps[0].slowest, report.signal_waits[0].timer) == (0, 0)

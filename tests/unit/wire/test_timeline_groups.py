@@ -3,7 +3,7 @@
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Done, JournalEntry, Redo, Row, Stopped
 
-TIMEOUT = Row("timer", "", 9, wire.SIGNAL_TIMEOUT + "paid")
+TIMEOUT = Row("timer", "", 9, wire.signal_timeout(("paid",)))
 CHILD = Row("job", "/shop/ocr", {}, map=1)
 
 

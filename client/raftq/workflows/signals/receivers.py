@@ -71,7 +71,7 @@ class Receivers:
         self._new = []
 
     def _receiving(self) -> list[list[str]]:
-        # Sort the names, because the timeline identifies a wait by them, and finds its timeout by the smallest.
+        # Sort the names, because the timeline identifies a wait by them, and a replay may have another order.
         waits = (tuple(sorted(types)) for types in self.waiting.values())
         distinct = islice(dict.fromkeys(waits), wire.MAX_NOTED_RECEIVES)
         return [list(names[: wire.MAX_NOTED_NAMES]) for names in distinct]
