@@ -30,6 +30,7 @@ from raftq_cluster import dialects
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.permissions import NAMES, Grants, covers
+from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
@@ -246,6 +247,8 @@ async def test_verb_enforces_its_permission_rule(
 ) -> None:
     # So that one page has the events of all places.
     monkeypatch.setattr("raftq_cluster.service.events.window.MIN_BATCH", 1_000)
+    # The requests name version 0. A deleted task with a random id, such as a schedule, could raise a first version.
+    monkeypatch.setattr(FirstVersions, "end", lambda *_: None)
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
     is_quiet = any(not requirement.is_named for requirement in rule.requirements)
