@@ -123,3 +123,14 @@ def test_signal_log_shows_why_a_signal_is_postponed_until_it_is_read():
     assert (signal.state, signal.reason) == ("unread", "no int")
     log.add_entry(JournalEntry(2, read={"1 paid": True}))
     assert (signal.state, signal.reason) == ("consumed", "")
+
+
+@pytest.mark.parametrize("meta", [{"digest": "0123456789ab"}, Raw(b'{"digest": "0123456789ab"}')])
+def test_signal_digest_is_that_of_its_sender(meta):
+    assert Signal("paid", Raw(b"[8, 0]"), meta=meta).digest() == "0123456789ab"
+
+
+@pytest.mark.parametrize("digest", [7, "", "0" * 13, ["0" * 12]])
+def test_signal_digest_ignores_a_malformed_one_of_its_sender(digest):
+    value = Raw(b"[1]")
+    assert Signal("paid", value, meta={"digest": digest}).digest() == Signal("paid", value).digest()

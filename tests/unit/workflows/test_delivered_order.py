@@ -4,14 +4,12 @@ import json
 from random import Random
 from typing import Any
 
-import msgspec
 import pydantic
 import pytest
 from tests.unit.workflows.generated_sets import WORDS, ReversedDict, generate
 
 import raftq
 from raftq.jobs.serialization.json_types import encode
-from raftq.wire.journal.entries import Signal
 
 ask = raftq.Signal("ask", Any, reply=Any)
 
@@ -122,9 +120,3 @@ def test_update_is_a_retry_if_only_the_order_of_a_moved_set_differs(app, jobs, m
         assert handle.update(ask, Parcel(parts=[make(zones)]), id="a") == 1
     with pytest.raises(raftq.SignalConflict):
         handle.update(ask, Parcel(parts=[make([0, 9])]), id="a")
-
-
-@pytest.mark.parametrize("digest", [7, "", "x" * 1_000, ["0" * 12]], ids=type)
-def test_signal_with_a_malformed_digest_is_compared_by_its_value(digest):
-    value = msgspec.Raw(b"[1]")
-    assert Signal("go", value, meta={"digest": digest}).digest() == Signal("go", value).digest()
