@@ -1,5 +1,6 @@
 """What a journal says about its signals, and a stream's server-sent events."""
 
+import pytest
 from msgspec import Raw
 
 from raftq.wire import streams
