@@ -27,7 +27,7 @@ class Verifier:
         self._began_at = 0  # the applied log index when ``_task`` was created
 
     async def report(self, entry: int, applied: int) -> tuple[int, MemberDigest]:
-        """Return a log index and its digest, or else the entry to poll for and ``PENDING``. Entry 0 starts anew."""
+        """Return a log index and its digest, or else the entry to poll for and ``PENDING``. Pass 0 to start."""
         wanted = min(entry or applied, applied)
         if self._task is None or (self._task.done() and (not entry or self._began_at < wanted)):
             self._task = asyncio.create_task(self._calculate(), name="state digest")
