@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has a warning"
-          description: A disk or the memory is nearly full, a certificate expires soon, or a clock is skewed. `raftq check` says which.
+          description: A disk or the memory is nearly full, a certificate expires soon, a clock is skewed, or elections are frequent. `raftq check` says which.
 
       - alert: RaftqMemoryFillingUp
         expr: raftq_task_memory_bytes / raftq_task_memory_limit_bytes > 0.8
