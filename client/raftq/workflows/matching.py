@@ -64,7 +64,7 @@ def timers_for(entry: JournalEntry, pending: Iterable[C], *, has_all_timers: boo
     if not rows:
         return {}
     timers = [command for command in pending if command.row.kind == "timer"]
-    widened = _widened_waits(rows.values(), timers) if has_all_timers else set()
+    widened = _widened_waits(rows.values(), timers)
 
     def purpose_of(row: Row) -> tuple[str, str]:
         return row.name, SIGNAL_TIMEOUT if row.digest in widened else row.digest
@@ -93,13 +93,15 @@ def _widened_waits(rows: Iterable[Row], timers: Sequence[_Asked]) -> set[str]:
     if not recorded:
         return set()
     asked = Counter(timer.row.digest for timer in timers)
+    missing = {old: set(old.removeprefix(SIGNAL_TIMEOUT).split()) for old in recorded - asked}
     purposes = set()
-    for old in recorded - asked:
-        hashes = set(old.removeprefix(SIGNAL_TIMEOUT).split())
-        for timer in timers:
-            new = timer.row.digest
-            if asked[new] > recorded[new] and hashes.issubset(name_hashes(timer.signal_names)):
-                purposes |= {old, new}
+    for timer in timers if missing else ():
+        new = timer.row.digest
+        if asked[new] > recorded[new]:
+            hashes = set(name_hashes(timer.signal_names))
+            for old, old_hashes in missing.items():
+                if old_hashes <= hashes:
+                    purposes |= {old, new}
     return purposes
 
 

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 from tests.unit.workflows.deploys import deploy
 
+from raftq.wire.journal.entries import MAX_ENTRY_COMMANDS
+
 MANY = " ".join(f"paid-{number}" for number in range(12))
 # The names of two waits, before and after a deploy.
 NAMES = [
@@ -52,6 +54,17 @@ def test_receive_any_keeps_its_timeout_if_its_names_change(app, jobs, waited, be
     jobs.advance(waited)
     release(app, after, [1, 2])
     assert finish(jobs, handle) == [1, 2]
+
+
+@pytest.mark.parametrize("count", [MAX_ENTRY_COMMANDS, MAX_ENTRY_COMMANDS + 1])
+@pytest.mark.parametrize("name", ["vote", "vote-{}"])
+def test_receive_any_keeps_its_timeout_in_a_full_journal_entry(app, jobs, name, count):
+    before = [name.format(number) for number in range(count)]
+    timeouts_h = [1 + number % 2 for number in range(count)]
+    handle = release(app, before, timeouts_h).enqueue()
+    jobs.advance("5m")
+    release(app, [f"{each} cancel" for each in before], timeouts_h)
+    assert finish(jobs, handle) == timeouts_h
 
 
 @pytest.mark.parametrize(("before", "after"), NAMES)
