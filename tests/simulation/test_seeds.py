@@ -84,7 +84,9 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 @pytest.mark.slow
 @pytest.mark.weekly
-@pytest.mark.parametrize("seed", [152_006, 152_009], ids=["slow disks", "long backlog"])
+@pytest.mark.parametrize(
+    "seed", [152_006, 152_009, 161_003], ids=["slow disks", "long backlog", "full follower"]
+)
 def test_simulate_accepts_slow_but_steady_progress(seed: int) -> None:
     assert simulate(Options(seed, 3, 60.0)).violations == []
 
