@@ -3,6 +3,9 @@
 If the client has disconnected, or was told that the outcome is unknown, its node must release the task as soon as it
 can write again, without waiting for the lease to expire. If the claim has succeeded, it must not have leased any task
 that is missing from its response, not even briefly.
+
+There is one exception. The network may lose or reorder the message that ends a wait, so the leader may still hand a
+task to a claim that has already returned none. That task must only be released (``claim_sharing``).
 """
 
 import asyncio
@@ -29,9 +32,10 @@ class OrphanedLeases:
         self._process = node.process
         self._service = node.service
         self._delivered: set[tuple[str, int]] = set()
-        # Both dictionaries are keyed by the sequence number of the waiting claim.
+        # The dictionaries are keyed by the sequence number of the waiting claim.
         self._responses: dict[int, Claimed] = {}
         self._handed: dict[int, list[TaskRow]] = {}
+        self._empty_at: dict[int, int] = {}  # the last index of any log, when no task was returned
         waiters: Any = node.service._waiters
         self._waiters = waiters
         self._add, waiters.add = waiters.add, self._watched_add
@@ -46,6 +50,12 @@ class OrphanedLeases:
             self._delivered.update((row.id, row.version) for row in _tasks_of(outcomes[0]))
             if isinstance(outcomes[0], Claimed):
                 self._responses[number] = outcomes[0]
+                if not outcomes[0].tasks:
+                    self._empty_at[number] = max(
+                        node.running._wal.memory.last_index
+                        for node in self._node.cluster.nodes.values()
+                        if node.running
+                    )
                 self._expect_one_effect(number)
             sink(index, outcomes)
 
@@ -54,7 +64,7 @@ class OrphanedLeases:
 
     def _watched_handoff(self, index: int, number: int, claim: Claim, outcome: Outcome) -> None:
         # Exclude the subclass ``ClaimReplayed``, which repeats an earlier response and leases no new task.
-        if type(outcome) is Claimed:
+        if type(outcome) is Claimed and index <= self._empty_at.get(number, index):
             self._handed.setdefault(number, []).extend(outcome.tasks)
             self._expect_one_effect(number)
         self._on_handoff(index, number, claim, outcome)
