@@ -324,6 +324,8 @@ export function blockedLoopTests(port: number): void {
   test("a job that always blocks the event loop beyond its lease is logged and dead-lettered", async () => {
     const client = new Client(urlOf(port), patient);
     const queue = newQueue();
+    // The third run is that of a suspect, which must make two writes within its lease before it starts.
+    await client.request("PUT", "/v1/settings", { pattern: queue, max_expired_leases: 3 });
     const job = await client.enqueue(queue, {}, kept);
     let runs = 0;
     const { warnings } = startWorker(
@@ -331,13 +333,13 @@ export function blockedLoopTests(port: number): void {
       queue,
       async (_, { signal, progress }) => {
         progress(++runs);
-        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 120);
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_020);
         await aborted(signal);
       },
-      { leaseMs: 100 },
+      { leaseMs: 1_000 },
     );
-    await assert.rejects(job.result(), { code: "failed", message: /lease expired 10 times/ });
-    assert.ok(runs <= 10, `${runs} runs`);
+    await assert.rejects(job.result(), { code: "failed", message: /lease expired 3 times/ });
+    assert.ok(runs <= 3, `${runs} runs`);
     assert.match(warnings.join(), /event loop was blocked/);
   });
 }
