@@ -202,6 +202,7 @@ async def test_receiver_restarts_on_smaller_size(disk):
 async def test_receiver_discards_stalled_transfer(disk, monkeypatch):
     monkeypatch.setattr(f"{RECEIVER}.SYNC_BYTES", 1_000)
     follower = Follower(disk)
+    opened = len(disk.opened)
     follower.give(RAW, 0, 3_000)
     await follower.rest()
     follower.seconds += SILENT_S - 1
@@ -212,12 +213,7 @@ async def test_receiver_discards_stalled_transfer(disk, monkeypatch):
     follower.receiver.tick()
     await follower.rest()
     assert follower.names() == [f"{0:020d}-{0:020d}.snap"]
-    assert disk.opened == Follower(killed(disk)).disk.opened
-
-
-def killed(disk):
-    disk.kill()
-    return disk
+    assert len(disk.opened) == opened
 
 
 # --- what is wrong -----------------------------------------------------------------------------------

@@ -375,3 +375,14 @@ def test_seen_counts_calls_by_name() -> None:
     assert disk.seen["write"] == 1
     assert disk.seen["bytes written"] == 10
     assert disk.calls == 5
+
+
+def test_closing_a_file_leaves_another_with_equal_content_open() -> None:
+    disk = new_disk()
+    first, second = disk.create(A), disk.create(DATA / "b")
+    second.close()
+    first.write(b"x", 0)
+    disk.unlink(A)
+    assert disk.used_bytes() == PAGE_BYTES
+    first.close()
+    assert disk.used_bytes() == 0
