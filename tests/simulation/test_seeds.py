@@ -98,6 +98,12 @@ def test_full_follower_catches_up_under_writes_if_the_state_has_hardly_shrunk() 
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
+def test_pause_of_the_fault_schedule_does_not_end_the_long_pause() -> None:
+    assert simulate(Options(161_055, 3, 60.0)).violations == []
+
+
+@pytest.mark.slow
 def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
     """After a backlog of tasks is drained, the leader must take a new snapshot for a follower whose disk is full.
 
