@@ -60,6 +60,7 @@ class StorageUse(NamedTuple):
     disk_room_bytes: int | None = None
     # Whether the member has stopped accepting entries because its disk is full.
     is_stuck: bool = False
+    lacks_values: bool = False  # it has cleared value files, and not replaced them yet
 
 
 class PeerStatus(NamedTuple):

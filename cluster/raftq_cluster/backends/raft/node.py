@@ -63,6 +63,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageErro
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
 from raftq_cluster.backends.raft.value_repair import fetch_values, serve_values
+from raftq_cluster.backends.raft.values.cleared import ClearedValues
 from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.readiness import Readiness
@@ -174,6 +175,7 @@ class RaftNode:
             base_index=lambda: wal.memory.base_index,
             on_delivered=self._on_snapshot_delivered,
             sources=self._snapshot_sources,
+            peers_lacking_values=self._peers_lacking_values,
         )
         self._clocks = ClockMonitor(
             self.identity.node_id, env.clock, env.monotonic, env.max_clock_skew_ms
@@ -225,6 +227,9 @@ class RaftNode:
             in_thread=env.in_thread,
             pause=self.engine.pause_applying,
             fail=self.engine.fail,
+        )
+        self._cleared_values = ClearedValues(
+            files.store.inventory, self._machine, self._spiller, self._fetch_values
         )
 
     def _machine(self) -> Machine:
@@ -396,6 +401,7 @@ class RaftNode:
         self.membership.close()
         self.rpc.close()
         await self.digests.close()
+        await self._cleared_values.close()
         await self._receiver.close()
         self._sender.close()
         # Disconnect before the final snapshot below, so that peers do not wait for this node while it writes.
@@ -415,7 +421,7 @@ class RaftNode:
     # --- readiness -----------------------------------------------------------------------------
 
     def lasting_failures(self) -> tuple[str, ...]:
-        """Return a warning for each kind of background work that keeps failing, and for frequent elections."""
+        """Return a warning for each kind of background work that keeps failing, and for other lasting risks."""
         parts = (self.value_reader, self._log_reader, self._compactor, self._receiver, self._sender)
         return (
             warnings_of(
@@ -423,6 +429,7 @@ class RaftNode:
                 self._tick_failure,
             )
             + self._election_rate.warnings()
+            + self._cleared_values.warnings()
         )
 
     def _explain_outage(self) -> str:
@@ -523,6 +530,10 @@ class RaftNode:
         formats = self.applier.formats
         request = self._compactor.request_snapshot
         return Sources(self.value_reader, formats, self._in_thread, request, self.engine.fail)
+
+    def _peers_lacking_values(self) -> set[str]:
+        peers = self.engine.consensus.peers()
+        return {peer for peer in peers if self.statuses.report_of(peer).storage.lacks_values}
 
     def _on_snapshot_delivered(self, peer: str, index: int) -> None:
         self.engine.consensus.replication.on_snapshot_delivered(peer, index)
@@ -654,6 +665,10 @@ class RaftNode:
         if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
         room_bytes = self.disk_left_bytes - self._min_disk_left_bytes
+        # A follower that lags may still need the space of its cleared files for a snapshot.
+        is_serving = self._is_started and not self._readiness.outage
+        may_fetch = is_serving or self.engine.consensus.is_leader
+        self._cleared_values.tick(room_bytes if may_fetch else 0)
         load = self.load()
         self._disk_space.note_measured(
             room_bytes, self.applier.index, load.value_bytes // max(1, load.tasks)
@@ -666,6 +681,7 @@ class RaftNode:
             self._compactor.used_bytes(),
             room_bytes,
             self.disk_watch.is_stuck,
+            lacks_values=bool(self._files.store.inventory.cleared),
         )
 
     # --- a data directory that cannot be used any more -----------------------------------------

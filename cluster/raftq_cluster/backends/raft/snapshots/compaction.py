@@ -387,6 +387,8 @@ class Compactor:
         inventory = self._store.inventory
         applier = self._applier
         limits = self._limits
+        if inventory.is_cleared_unused:
+            return True
         if not inventory.total_bytes:
             return False
         bound = max(

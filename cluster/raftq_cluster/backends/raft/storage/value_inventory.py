@@ -63,6 +63,10 @@ class ValueInventory:
         self.sparse: deque[int] = deque()
         """The files to empty. They were mostly unused at the last snapshot, but still have live values to move out."""
         self._always_sparse: set[int] = set()
+        self.cleared: set[int] = set()
+        """The files that were truncated to make space, and that a task or the newest snapshot may still refer to."""
+        self.is_cleared_unused = False
+        """Whether no task refers to the ``cleared`` files any more, and no snapshot has begun since that was found."""
         # A logical clock. It advances when a file is added, when files are found unused, and when a reader protects
         # files from deletion (``take_hold``). Comparing these times shows which files each reader has protected.
         self._clock = 0
@@ -84,8 +88,11 @@ class ValueInventory:
         self._added_at[number] = self._clock
         self.total_bytes += size
         self.has_files = True
+        if not size:
+            self.cleared.add(number)
 
     def begin_snapshot(self, index: int) -> Usage:
+        self.is_cleared_unused = False
         return Usage(index, self._sizes)
 
     def note_durable(self, index: int) -> None:
@@ -104,6 +111,7 @@ class ValueInventory:
             self._clock += 1
             self._garbage_since |= dict.fromkeys(garbage, self._clock)
             self.total_bytes -= sum(map(self._sizes.pop, garbage))
+            self.cleared.difference_update(garbage)
         self.note_durable(usage.index)
         kept = {number: self._sizes[number] for number in usage.older_files if number in used}
         self._unused_bytes = {number: size - used[number] for number, size in kept.items()}

@@ -154,10 +154,12 @@ class ValueReader(ValueSource):
     async def _repair(self, broken: Sequence[Reference]) -> Loaded:
         fetched = await self._fetch(broken)
         intact = {stored: value for stored, value in fetched.items() if is_value_of(stored, value)}
-        if not intact:
-            return intact
+        # Leave cleared files empty, because that is how a restart recognizes them. ``ClearedValues`` replaces them.
+        cleared = self.inventory.cleared
+        writes = {stored: value for stored, value in intact.items() if stored.file not in cleared}
         try:
-            await self._in_thread(lambda: self._files.restore(intact.items()))
+            if writes:
+                await self._in_thread(lambda: self._files.restore(writes.items()))
         except StorageError as error:
             # The file could not be repaired, but the fetched values are correct, so return them anyway.
             _log.error("repaired values cannot be written: %s", error)
@@ -165,6 +167,7 @@ class ValueReader(ValueSource):
         for id_, stored in broken:
             if stored in intact:
                 self.damaged.pop(id_, None)
+            if stored in writes:
                 self.repaired += 1
                 _log.warning("%s was repaired from another node", describe_value(id_))
         return intact
