@@ -61,7 +61,8 @@ def test_parallel_steps_are_undone_after_the_steps_that_followed_them(app, jobs,
 
     order.enqueue()
     jobs.advance()
-    assert log == ["invoice", "order", "stock", "customer"]
+    assert log[:2] == ["invoice", "order"]
+    assert sorted(log[2:]) == ["customer", "stock"]  # either thread may have finished first
 
 
 @pytest.mark.parametrize(("child_takes", "winner"), [("10m", "child"), ("90m", "deadline")])
