@@ -93,8 +93,9 @@ def test_simulate_accepts_slow_but_steady_progress(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_full_follower_catches_up_under_writes_if_the_state_has_hardly_shrunk() -> None:
-    assert simulate(Options(161_008, 3, 60.0)).violations == []
+@pytest.mark.parametrize("seed", [161_008, 161_191], ids=["short log", "long log"])
+def test_full_follower_catches_up_under_writes_if_the_state_has_hardly_shrunk(seed: int) -> None:
+    assert simulate(Options(seed, 3, 60.0)).violations == []
 
 
 @pytest.mark.slow
