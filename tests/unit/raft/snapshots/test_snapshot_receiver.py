@@ -199,6 +199,19 @@ async def test_receiver_restarts_on_smaller_size(disk):
     assert follower.give(other, 3_000, 4_000) == 0
 
 
+async def test_receiver_discards_transfer_once_log_has_caught_up(disk, monkeypatch):
+    """Otherwise the partial file would keep a small disk full for another ``SILENT_S``."""
+    monkeypatch.setattr(f"{RECEIVER}.SYNC_BYTES", 1_000)
+    follower = Follower(disk)
+    follower.give(snapshot_of(2, IDS), 0, 3_000, index=2)
+    await follower.rest()
+    for files in (2, 1):
+        follower.add(f"with {files} files")
+        follower.receiver.tick()
+        await follower.rest()
+        assert len(follower.names()) == files
+
+
 async def test_receiver_discards_stalled_transfer(disk, monkeypatch):
     monkeypatch.setattr(f"{RECEIVER}.SYNC_BYTES", 1_000)
     follower = Follower(disk)
