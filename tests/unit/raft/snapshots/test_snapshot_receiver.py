@@ -354,6 +354,22 @@ async def test_receiver_restarts_transfer_after_disk_fills(disk, monkeypatch):
     assert (follower.ids(), follower.failures) == (IDS, [])
 
 
+async def test_receiver_discards_snapshot_that_leaves_no_space_for_the_log(disk):
+    """Installing it could fail. The file would then stay, and keep the node from clearing its value files."""
+    follower = Follower(disk)
+    follower.give(RAW, 0, SIZE)
+    disk.room_bytes = SEGMENT_BYTES - 1
+    await follower.rest()
+    assert follower.names() == [f"{0:020d}-{0:020d}.snap"]
+    assert follower.receiver.is_disk_full
+    follower.seconds += PAUSE_S
+    disk.room_bytes = SEGMENT_BYTES + SIZE
+    follower.give(RAW, 0, SIZE)
+    disk.room_bytes = SEGMENT_BYTES
+    await follower.rest()
+    assert (follower.ids(), follower.failures) == (IDS, [])
+
+
 @pytest.mark.parametrize("call", ["sync", "rename", "sync_directory"])
 async def test_receiver_stops_node_on_io_error(disk, call):
     follower = Follower(disk)

@@ -284,7 +284,14 @@ class ReceivedSnapshot:
     """
 
     def __init__(
-        self, files: Files, path: Path, info: SnapshotInfo, size: int, attachments: Attachments
+        self,
+        files: Files,
+        path: Path,
+        info: SnapshotInfo,
+        size: int,
+        attachments: Attachments,
+        *,
+        log_reserve_bytes: int,
     ) -> None:
         self.info = info
         self.size = size
@@ -293,6 +300,7 @@ class ReceivedSnapshot:
         self._files = files
         self._path = path
         self._attachments = attachments
+        self._log_reserve_bytes = log_reserve_bytes
         # Bytes that ``write`` has queued for the parsing thread.
         self._pending: deque[bytes] = deque()
         self._buffer = bytearray()
@@ -375,6 +383,10 @@ class ReceivedSnapshot:
     def publish(self) -> None:
         """Sync the file and rename it to its final name. Write nothing afterwards."""
         writer = self._complete()
+        # Values take more space than ``size`` says. If the log could not start a segment, the snapshot could not be
+        # installed, and yet it would keep its space, because a restart needs a published snapshot.
+        if self._files.free_bytes(self._path.parent) < self._log_reserve_bytes:
+            raise StorageFullError(self._path, "it leaves no space for the log")
         # Set the flag before the rename, because the rename may take effect even if it reports a disk error. The flag
         # keeps ``abort`` from deleting the value files that the renamed snapshot needs.
         self._is_published = True
@@ -437,7 +449,9 @@ class SnapshotStore:
             raise StorageFullError(self._directory, f"there is no space for {size} bytes")
         self._received_count += 1
         path = self._directory / f"{_file_name(info)}.{self._received_count}{_TEMPORARY}"
-        return ReceivedSnapshot(self._files, path, info, size, attachments)
+        return ReceivedSnapshot(
+            self._files, path, info, size, attachments, log_reserve_bytes=self._log_reserve_bytes
+        )
 
     def latest(self) -> SnapshotReader | None:
         """Open the newest snapshot, or return None if there is none. The caller must close the reader.
