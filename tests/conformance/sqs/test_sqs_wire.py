@@ -9,6 +9,7 @@ from uuid import UUID
 import msgspec
 import pytest
 from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process import services
 from tests.support.in_process.http_node import serving
 from tests.support.protocols.sqs_peer import FORM, JSON, ask, credential, form_of, target
 
@@ -423,6 +424,20 @@ async def test_full_key_table_throttles_whole_batch_and_replays_earlier_send(sqs
         sqs.node.pass_time(idempotency.WINDOW_MS)
         assert (await ask(peer, "SendMessage", SEND, invocation)).body == first.body
     assert sqs.node.service.load().tasks == 1
+
+
+async def test_refused_fifo_send_does_not_use_up_its_deduplication_id(sqs):
+    # message-queue-toolkit 24.2.1: the id of a failed send is recorded, so its retry succeeds and sends nothing.
+    url = await sqs.create("jobs.fifo")
+    await services.ask(sqs.node.service, "configure", pattern="/sqs/jobs.fifo", max_tasks=1)
+    second = FIFO | {"MessageBody": "second", "MessageDeduplicationId": "2"}
+    async with sqs.node.peer() as peer:
+        await ask(peer, "SendMessage", FIFO)
+        assert error_of(await ask(peer, "SendMessage", second)) == "RequestThrottled"
+        (first,) = await sqs.receive(url)
+        await sqs.delete_message(QueueUrl=url, ReceiptHandle=first["ReceiptHandle"])
+        assert (await ask(peer, "SendMessage", second)).status == 200
+    assert await sqs.bodies(url) == ["second"]
 
 
 async def test_fifo_message_does_not_overtake_one_that_quota_refuses(tmp_path):

@@ -426,6 +426,7 @@ def test_schedule_that_is_resumed_after_its_end_has_no_run(app, jobs, log):
 
 def test_schedule_stays_deleted_after_its_run_fails(app, jobs, log):
     # @sap/cds 10.2.2: a failing attempt restores a schedule that was deleted while it ran.
+    # cron-schedule 6.0.0: a task that has cancelled its own schedule keeps running.
     @app.job(attempts=3, backoff="1s")
     async def report() -> None:
         log.append(raftq.current_job().id)
@@ -436,6 +437,61 @@ def test_schedule_stays_deleted_after_its_run_fails(app, jobs, log):
     report.options(key="acme").schedule("1h")
     jobs.advance("4h")
     assert (log, app.client.schedules.list()) == ([log[0]] * 3, [])
+
+
+def test_schedule_keeps_its_time_of_day_after_retry(app, jobs, log):
+    # django-background-tasks 1.2.8: the next repetition counts from the last retry, so a failure moves all later runs.
+    @app.job(schedule="1d")
+    async def report() -> None:
+        log.append(jobs.queue.clock.time_ms() % (24 * HOUR_MS) / HOUR_MS)
+        if len(log) == 1:
+            raise raftq.RetryError("busy", delay="3h")
+
+    jobs.advance("3d")
+    assert log == [0, 3, 0, 0]
+
+
+def test_schedule_runs_each_night_although_its_runs_cross_midnight(app, jobs, log):
+    # django-cron 0.6.0: a run counts for the day on which it ends, so such a job runs only every second night.
+    async def note() -> None:
+        log.append(datetime.fromtimestamp(jobs.queue.clock.time_ms() / 1_000, UTC))
+
+    @app.workflow(schedule=raftq.Schedule("30 23 * * *", overlap=False))
+    async def backup(flow) -> None:
+        await flow.sleep("40m")
+        await flow.step(note)
+
+    jobs.advance("145h")
+    assert log == [datetime(2030, 1, day, 0, 10, tzinfo=UTC) for day in range(2, 8)]
+
+
+def test_schedule_is_not_blocked_by_yearly_one_that_was_set_later(app, jobs, log):
+    # cron-schedule 6.0.0: a yearly task blocks a task that was registered before it.
+    @app.job
+    async def report(name: str) -> None:
+        log.append(name)
+
+    report.options(key="often").schedule("* * * * *", "often")
+    report.options(key="yearly").schedule("0 0 1 7 *", "yearly")
+    jobs.advance("10m")
+    assert log == ["often"] * 10
+
+
+def test_expired_jobs_take_no_slot_and_no_rate(app, jobs, log):
+    # p-ratelimit 1.0.1: calls that time out while they wait still count against the concurrency limit.
+    @app.job(max_running=1, rate="1/m", burst=1)
+    async def call(name: str) -> None:
+        log.append(name)
+
+    call.enqueue("first")
+    jobs.advance()
+    for _ in range(5):
+        call.options(expires="10s").enqueue("expired")
+    jobs.advance("1m")
+    for _ in range(2):
+        call.enqueue("later")
+    jobs.advance("61s")
+    assert log == ["first", "later", "later"]
 
 
 def test_renew_reports_task_lost_after_rival_has_released_it(app, jobs):
