@@ -8,7 +8,8 @@ as that of an exception, leaks only if it is in use when a snapshot begins or th
 
 The allocator keeps freed memory that lies between blocks in use: hundreds of MB after a long queue
 has been emptied, and tens of MB after backups, snapshot transfers and connections. Trimming returns
-it, and takes about 0.15 ms for each MB.
+it, and takes about 0.15 ms for each MB. It does not reach Python's small objects, such as tasks: Python frees
+their arenas only when they are empty, and otherwise reuses them.
 """
 
 import asyncio
