@@ -52,7 +52,7 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
     """Write ``new_dir``, the data directory of a new single-node cluster, from the data directory in ``settings``.
 
     Raises:
-        StartError: another member still runs, this node is the only member, or a directory cannot be used.
+        StartError: another member still runs, this node is the only member or lacks values, or a directory is unusable.
     """
     files, old_dir = DiskFiles(), Path(settings.data_dir)
     events = ReplayedHistory()
