@@ -48,12 +48,17 @@ def arguments() -> argparse.Namespace:
         choices=sorted(MUTANTS),
         help="inject this bug into all nodes",
     )
+    add("--scenario", default="", choices=("clearing",), help="aim the faults at followers that clear their"
+        " value files, in place of the usual faults and clients")  # fmt: skip
     add("--results", type=Path, help="save results to this file, and resume from it"
         f" (default for {MIN_SAVED_SEEDS} or more seeds: build/simulation/NODES.results)")  # fmt: skip
     add("--no-shrink", action="store_true", help="do not shrink a failing run")
     add("--trace", action="store_true", help="print the trace of each run")
     add("--stop", action="store_true", help="stop at the first violation")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.scenario and options.nodes == 1:
+        parser.error("--scenario needs followers, so --nodes must be at least 3")
+    return options
 
 
 def log(line: str) -> None:
@@ -83,7 +88,7 @@ def run_seed(options: Options, *, should_shrink: bool, should_trace: bool) -> Su
     summary = summary_of(result)
     if result.violations:
         summary.report = violation_lines(result)
-        if should_shrink:
+        if should_shrink and not options.scenario:
             result = Shrinker(simulate, log).shrink(result)
             summary.report += violation_lines(result)
         summary.report += trace_lines(result, TRACE_LINES)
@@ -98,7 +103,7 @@ def results_of(options: argparse.Namespace) -> Results:
     if path is None and options.seeds >= MIN_SAVED_SEEDS:
         path = ROOT / "build" / "simulation" / f"{options.nodes}.results"
     kind = (version(), options.nodes, f"{options.minutes:g}", options.faults, options.clients,
-            options.mutant)  # fmt: skip
+            options.mutant, options.scenario)  # fmt: skip
     return Results(path, "/".join(str(part).replace(" ", "") for part in kind))
 
 
@@ -106,7 +111,15 @@ def requested_runs(options: argparse.Namespace) -> list[Options]:
     """Return the options of each run. Seconds are rounded, so that ``Options.command`` reproduces a run exactly."""
     seconds = round(options.minutes * 60, 3)
     return [
-        Options(seed, options.nodes, seconds, options.faults, options.clients, options.mutant)
+        Options(
+            seed,
+            options.nodes,
+            seconds,
+            options.faults,
+            options.clients,
+            options.mutant,
+            options.scenario,
+        )
         for seed in range(options.seed, options.seed + options.seeds)
     ]
 

@@ -345,6 +345,10 @@ def follow_until_the_disk_is_full(patch: Any) -> None:
     patch(DiskSpace, "may_append", lambda self, size_bytes: True)
 
 
+def follow_without_values(patch: Any) -> None:
+    patch(RaftNode, "_may_append", lambda node, size: node._disk_space.may_append(size))
+
+
 def keep_outdated_value_files(patch: Any) -> None:
     patch(SnapshotReceiver, "_are_files_in_the_way", lambda self, size: False)
 
@@ -522,6 +526,8 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
      scenarios.small_values_fill_one_follower),
     ("a follower needs space for two copies of the values", keep_outdated_value_files,
      scenarios.large_values_fill_one_follower),
+    ("a follower that has cleared its value files accepts entries", follow_without_values,
+     Options(1, 3, scenario="clearing")),
     ("a full follower must replay the backlog", send_the_log_to_a_full_follower,
      scenarios.the_leader_keeps_the_log_of_a_full_follower),
     ("due tasks beyond the first batch wait for the next request", postpone_due_tasks,

@@ -13,6 +13,7 @@ class Options(NamedTuple):
     faults: tuple[int, ...] | None = None  # the numbers of the faults to inject
     clients: tuple[int, ...] | None = None  # the numbers of the clients to run
     mutant: str = ""  # the name of a bug to inject into all nodes
+    scenario: str = ""  # "clearing" runs that scenario in place of the usual faults and clients
 
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
@@ -23,4 +24,6 @@ class Options(NamedTuple):
                 parts.append(f"--{name} {','.join(map(str, numbers)) or 'none'}")
         if self.mutant:
             parts.append(f"--mutant {self.mutant}")
+        if self.scenario:
+            parts.append(f"--scenario {self.scenario}")
         return " ".join(parts)

@@ -5,11 +5,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 from tests.checkers.history import DONE
+from tests.simulation.cluster import Cluster
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation
@@ -19,10 +21,16 @@ from tests.support.state_machine.task_table import modify
 class Run:
     """A virtual cluster with one writer and one reader for each node."""
 
-    def __init__(self, seed: int, nodes: int = 3) -> None:
+    def __init__(
+        self,
+        seed: int,
+        nodes: int = 3,
+        configure: Callable[[Cluster], None] = lambda _cluster: None,
+    ) -> None:
         self.simulation = Simulation(Options(seed, nodes, 1_000.0, faults=(), clients=()))
         self.cluster = self.simulation.cluster
         self.cluster.cpu_step_s = 0.0
+        configure(self.cluster)
         self.nodes = list(self.cluster.nodes.values())
         self.written: list[str] = []  # the node of each acknowledged write
         self.failures: list[str] = []
@@ -56,7 +64,7 @@ class Run:
 
     def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:
         self.simulation.until(self.simulation.world.now_s + seconds, done)
-        assert self.cluster.checker.violations == []
+        assert self.cluster.checker.violations == [], self.cluster.checker.violations
 
     def problems(self, node: SimNode) -> list[tuple[str, str]]:
         """Return the severity and summary of each problem that ``raftq check`` gets from this node."""
@@ -70,12 +78,12 @@ class Run:
         async def run() -> None:
             try:
                 results.append(await begin())
-            except Refusal as refusal:
+            except (Refusal, BackendError) as refusal:
                 results.append(refusal)
 
         node.process.spawn(run)
         self.wait(2.0, lambda: results)  # the timeout of ``raftq check``
-        if isinstance(results[0], Refusal):
+        if isinstance(results[0], Refusal | BackendError):
             raise results[0]
         return results[0]
 

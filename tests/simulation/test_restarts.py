@@ -84,8 +84,9 @@ def test_restarted_node_stops_if_a_leader_lacks_its_committed_entries() -> None:
     before = log.last_index - 1
     append = AppendEntries(term, 1, 0, 0, before, log.term_at(before), True, ((term, b"\1"),))
     peer = next(other.name for other in run.nodes if other is not node)
-    node.is_damaged = True  # so that its fatal error is not reported as a violation
     node.process.deliver(lambda: running.engine.on_frame(peer, encode(append)))
-    run.wait(0.1)
+    run.simulation.until(run.cluster.world.now_s + 0.1)
+    (violation,) = run.cluster.checker.violations
+    assert "stopped unexpectedly" in violation
     assert running.statuses.has_lost_commits
     assert log.last_term == term - 1

@@ -38,9 +38,8 @@ class RestoreSimulation(Simulation):
     def _back_up(self, node: SimNode) -> None:
         snapshot = node.running.applier.machine.snapshot()
         records = node.probe.loaded([record for chunk in snapshot for record in chunk])
-        if records is not None:
-            self.backup = Cut([records])
-            self.backup.replaces = True
+        self.backup = Cut([records])
+        self.backup.replaces = True
 
     async def _restore(self, node: SimNode) -> None:
         assert self.backup is not None

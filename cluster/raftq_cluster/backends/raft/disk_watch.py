@@ -52,7 +52,7 @@ class DiskWatch:
         self._engine = engine
         self._statuses = statuses
         self._is_eligible = is_eligible
-        self.is_stuck = False  # True while this node applies no entries because its disk is full
+        self.is_stuck = False  # true while a full disk or cleared value files stop this follower
         # How long a majority of the voters needs for a sync, if that counts as slow; otherwise 0.
         self.slow_sync_ms = 0
         disk.on_synced = self._on_synced
