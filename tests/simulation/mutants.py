@@ -41,6 +41,7 @@ from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
 from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
+from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.core.handlers import dead_lettering, idempotency, job_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
@@ -55,6 +56,7 @@ from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scenarios, scripts
+from tests.simulation.backlog import MIN_FREE_BYTES
 from tests.simulation.clients import RECORDED_CLIENTS
 from tests.simulation.options import Options
 from tests.simulation.scripts import Script
@@ -341,6 +343,19 @@ def let_errors_fill_the_disk(patch: Any) -> None:
     patch(StorageQuotas, "near_limits", lambda self, load, limits: [])
 
 
+def store_only_whole_error_texts(patch: Any) -> None:
+    patch(service, "with_room_for_failures", lambda operation, load, growth_of: operation)
+
+
+def give_failures_nearly_the_whole_reserve(patch: Any) -> None:
+    patch(Compactor, "spare_reserve_bytes", lambda self, segment_bytes: MIN_FREE_BYTES * 15 // 16)
+
+
+def keep_sparse_value_files(patch: Any) -> None:
+    tick = Spiller.tick
+    patch(Spiller, "tick", lambda self, spare_bytes: tick(self, 0))
+
+
 def follow_until_the_disk_is_full(patch: Any) -> None:
     patch(DiskSpace, "may_append", lambda self, size_bytes: True)
 
@@ -522,6 +537,12 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
      scenarios.many_producers_fill_all_disks),
     ("error texts may take the whole reserve of the disk", let_errors_fill_the_disk,
      scenarios.all_tasks_of_a_full_disk_fail),
+    ("a few long error texts take the room for all failures", store_only_whole_error_texts,
+     scenarios.a_backlog_fails_before_it_drains),
+    ("short error texts may take the space for the next snapshot", give_failures_nearly_the_whole_reserve,
+     scenarios.tasks_fail_in_the_last_half_of_the_reserve),
+    ("a few tasks keep the value files of a drained backlog", keep_sparse_value_files,
+     scenarios.delayed_tasks_are_spread_through_a_backlog),
     ("a follower keeps no space for a snapshot", follow_until_the_disk_is_full,
      scenarios.small_values_fill_one_follower),
     ("a follower needs space for two copies of the values", keep_outdated_value_files,
