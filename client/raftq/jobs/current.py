@@ -120,6 +120,7 @@ class CurrentJob(MigrationHints):
             Reject: the output of this run exceeds 16 MiB. Each chunk counts as the size of its JSON plus 33 bytes.
             Snooze: earlier output was refused, because the cluster's storage is full or the worker has lost the job's
                 lease. This exception ends the attempt without counting a failure.
+            MisuseError: the job's function has ended.
         """
         self._state.emit(chunk)
 
@@ -166,6 +167,7 @@ class CurrentJob(MigrationHints):
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
             Reject: the follow-ups and other changes at the end of this job exceed 999 items or the nodes' size limit
                 (20 MiB by default).
+            MisuseError: the job's function has ended.
         """
         if "connection" in options_of(function):
             raise MisuseError(
@@ -176,7 +178,7 @@ class CurrentJob(MigrationHints):
         return job
 
     def modify_on_success(self, modification: Modification) -> None:
-        """Change tasks or docs atomically when this job succeeds. Raises ``Reject`` like :meth:`then`.
+        """Change tasks or docs atomically when this job succeeds. Raises like :meth:`then`.
 
         Read a doc without locking it. The commit checks its version, and a lock from ``client.docs.claim`` would
         block the commit, because the worker is another client.

@@ -152,6 +152,10 @@ class _StepState(RunState):
     def is_final(self, error: BaseException) -> bool:
         return self._is_final(only_error(error))
 
+    def holds_key(self, queue: str, key: str) -> bool:
+        # ``has_succeeded`` describes only one claim of the workflow, not how the workflow has ended.
+        return (self.task.queue, self.task.key) == (queue, key)
+
     def _refuse(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise MisuseError("neither a step nor a middleware can change or enqueue its own workflow")
 
