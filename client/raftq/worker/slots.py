@@ -31,23 +31,28 @@ class Slots:
         self._concurrency = concurrency
         self.runs: dict[TaskRun, _Slot] = {}
         self._slots: set[_Slot] = set()
-        # The slots that wait to start, because ``concurrency`` others are in use.
+        # The slots that wait to start, because ``concurrency`` others are in use, or a lease needs its renewal first.
         self._not_started: deque[_Slot] = deque()
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
         self._shared: SharedState | None = None
 
-    def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
+    def add(self, services: WorkerServices, tasks: list[Task], sent_s: float) -> list[TaskRun]:
         """Create a run for each claimed task, and start as many as there are free slots.
+
+        ``sent_s`` is the monotonic time at which the claim was sent.
 
         Return the suspects: the runs whose tasks may have crashed earlier workers. Suspects are not started here. The
         caller must either run each suspect alone, or release it.
         """
         self._shared = services.shared
-        claimed_s = services.clock.monotonic()
+        now_s, now_ms = services.clock.monotonic(), services.clock.time_ms()
         suspects = []
         batches: dict[tuple[str, int], _Slot] = {}  # keyed by queue and batch number
         for task in tasks:
-            run = TaskRun(services, task, claimed_s)
+            # If this process was paused, the reply is old. Only the wall clock can tell that from a long wait for the
+            # task. It may differ from the cluster's time, so it counts only within the duration of the claim.
+            age_s = max(0, now_ms - task.modified) / 1_000
+            run = TaskRun(services, task, claimed_s=max(sent_s, now_s - age_s))
             if task.expired_leases > 0 and run.is_suspect():
                 slot = self._new_slot(services, task)
                 suspects.append(run)
@@ -116,5 +121,10 @@ class Slots:
             self._shared.set_used_slots(min(len(self._slots), self._concurrency))
         waiting = self._not_started
         while waiting and len(self._slots) - len(waiting) < self._concurrency:
+            # After a pause, another worker may have the task. But after an outage, the cluster has extended the lease.
+            for run in waiting[0].runs:
+                if run.has_overdue_lease():
+                    run.wait_for_renewal(then=self._begin_runs)
+                    return
             for run in list(waiting.popleft().runs):
                 run.begin()

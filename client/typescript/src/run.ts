@@ -49,6 +49,7 @@ export class Run {
   isStuck = false; // the handler has ignored its timeout
   readonly #task: wire.Task;
   readonly #services: Services;
+  readonly #claimSentAt: number; // by `performance.now()`
   readonly #controller = new AbortController();
   readonly #abandoned = Promise.withResolvers<void>();
   readonly #timers = new Map<string, NodeJS.Timeout>();
@@ -60,9 +61,10 @@ export class Run {
   #phase: "handling" | "flushing" | "committing" = "handling";
   #isLost = false;
 
-  constructor(task: wire.Task, services: Services) {
+  constructor(task: wire.Task, services: Services, claimSentAt: number) {
     this.#task = task;
     this.#services = services;
+    this.#claimSentAt = claimSentAt;
     // The reply to a retried claim can be old. If the clocks differ instead, an early renewal does no harm.
     this.#keepLease(performance.now(), (task.at - Date.now()) / 3);
   }
@@ -114,6 +116,7 @@ export class Run {
       this.#warn(NOT_A_JOB);
       return { change: { ...unclaim, ...incompatible(this.#task, attempts) } };
     }
+    if (this.#isLeaseOverdue()) await this.#write(() => this.#renew()).catch(() => this.#lose());
     const mayStart = () => !stop?.aborted && !this.#controller.signal.aborted;
     if (isAlone && mayStart()) {
       this.#warn(`runs alone in this process, because ${expired_leases} consecutive leases have expired`);
@@ -186,6 +189,15 @@ export class Run {
     const leaseMs = this.#task.at - this.#task.modified!;
     this.#writeLater("renewal", Math.min(renewInMs, grantedAt + leaseMs / 3 - performance.now()), () => this.#renew());
     this.#setTimer("expiry", grantedAt + leaseMs - performance.now(), () => this.#phase === "handling" && this.#lose());
+  }
+
+  /**
+   * Returns whether the lease has run out, as after a pause of this process. Only the wall clock can tell that from a
+   * long wait for the job. It may differ from the cluster's time, so it counts only if the claim is older than a lease.
+   */
+  #isLeaseOverdue(): boolean {
+    const { at, modified } = this.#task;
+    return Date.now() >= at && performance.now() - this.#claimSentAt >= at - modified!;
   }
 
   async #renew(leaseMs?: number): Promise<void> {

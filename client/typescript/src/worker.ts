@@ -89,7 +89,8 @@ export class Worker {
           await abortable(suspectEnded, stop);
         } else if (free) {
           this.#poll = new AbortController();
-          for (const task of await this.#claim(Math.min(free, MAX_CLAIM), this.#poll.signal)) this.#start(task);
+          const sentAt = performance.now();
+          for (const task of await this.#claim(Math.min(free, MAX_CLAIM), this.#poll.signal)) this.#start(task, sentAt);
           this.#poll = undefined;
         } else {
           await abortable(new Promise<void>((resolve) => (this.#wake = resolve)), stop);
@@ -137,8 +138,8 @@ export class Worker {
     return (await abortable(poll, AbortSignal.timeout(WITHDRAW_MS))).tasks;
   }
 
-  #start(task: wire.Task): void {
-    const run = new Run(task, this.#services);
+  #start(task: wire.Task, claimSentAt: number): void {
+    const run = new Run(task, this.#services, claimSentAt);
     this.#busySlots++;
     const freeSlot = () => {
       this.#busySlots--;

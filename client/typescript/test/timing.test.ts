@@ -35,7 +35,7 @@ function start(handler: Handler, onWrite = (_: wire.ModifyRequest): unknown => 0
       return { lost: [], renewed: [{ ...task, at: leaseMs, version: ++task.version }] };
     },
   };
-  return { task, leases, writes, ended: new Run({ ...task }, services).execute(() => {}) };
+  return { task, leases, writes, ended: new Run({ ...task }, services, performance.now()).execute(() => {}) };
 }
 
 /** Returns the URL of a server that answers pings, and leaves POST requests to `onPost`. */
@@ -75,6 +75,39 @@ test("a cancelled job is renewed until its handler ends", async () => {
   run.task.cancelled = "by a user";
   await run.ended;
   assert.equal(run.writes[0]!.changes![0]!.delay_ms, 0);
+});
+
+/** Runs a job of a claim that took `claimMs`, and whose lease ends `leftMs` from now. Returns what has happened. */
+async function runClaimed(claimMs: number, leftMs: number, fate: "held" | "lost" | "cancelled"): Promise<string[]> {
+  const at = Date.now() + leftMs;
+  const task: wire.Task = { id: "a", queue: "/q", version: 1, value: {}, modified: at - 600_000, at };
+  const events: string[] = [];
+  const services: Services = {
+    handler: () => void events.push("start"),
+    options: {},
+    inUploadTurn: serial(),
+    warn() {},
+    onStuck() {},
+    modify: async () => ({ inserted: [], changed: [] }),
+    async renew() {
+      events.push("renewal");
+      const cancelled = fate === "cancelled" ? "by a user" : undefined;
+      return { lost: [], renewed: fate === "lost" ? [] : [{ ...task, version: 2, cancelled }] };
+    },
+  };
+  await new Run({ ...task }, services, performance.now() - claimMs).execute(() => {});
+  return events;
+}
+
+test("a job of a claim that is older than its lease starts only if its renewal succeeds", async () => {
+  assert.deepEqual(await runClaimed(700_000, -1, "lost"), ["renewal"]);
+  assert.deepEqual(await runClaimed(700_000, -1, "cancelled"), ["renewal"]);
+  assert.deepEqual(await runClaimed(700_000, -1, "held"), ["renewal", "start"]);
+});
+
+test("neither a long wait for a job nor a clock that is ahead delays its start", async () => {
+  assert.deepEqual(await runClaimed(700_000, 600_000, "held"), ["start"]);
+  assert.equal((await runClaimed(0, -1, "held"))[0], "start");
 });
 
 test("a result that finds no room counts as an attempt", async () => {

@@ -108,7 +108,6 @@ class Lease:
         "expires_at",
         "follows_changes",
         "granted_s",
-        "held_since",
         "is_cancelled",
         "is_commit_repeatable",
         "is_in_fallback",
@@ -130,10 +129,9 @@ class Lease:
         # The lease of a cancelled task is still renewed, but the values that its handler sets are no longer written.
         self.is_cancelled = False
 
-        # ``granted_s`` is the length of the lease at the claim or the last renewal. ``held_since`` and ``expires_at``
-        # are times on the worker's monotonic clock.
+        # ``granted_s`` is the length of the lease at the claim or the last renewal. ``expires_at`` is a time on the
+        # worker's monotonic clock.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
-        self.held_since = now
         self.expires_at = now + self.granted_s
 
         # The next three flags show which kind of request is in progress for the task. Each request changes the task's
