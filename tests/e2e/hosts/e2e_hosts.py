@@ -63,10 +63,15 @@ def order(number):
     return job.result(timeout=60)
 """
 WEB: Final = """
-import os, celery, raftq.adapters.celery, shop
+import contextlib, os, threading, celery, raftq.adapters.celery, shop
+from unittest import mock
 
 mails = celery.Celery(broker=os.environ["BROKER"])
-if os.environ["CALLS_BEFORE_FORK"]:
+if os.environ["BEFORE_FORK"] == "lookup":  # that never ends
+    with mock.patch("socket.getaddrinfo", lambda *_, **__: threading.Event().wait()):
+        with contextlib.suppress(raftq.ConnectionLost), raftq.Client(timeout=2) as impatient:
+            impatient.time()
+if os.environ["BEFORE_FORK"] == "calls":
     shop.client.time()
     shop.app.client.time()
     mails.connection().ensure_connection()
@@ -148,18 +153,19 @@ GUNICORN_GEVENT: Final = (GUNICORN[0].replace("web", "web --worker-class gevent"
 
 
 @pytest.mark.parametrize(
-    ("server", "protocol", "calls_before_fork"),
+    ("server", "protocol", "before_fork"),
     [
-        pytest.param(UWSGI, "text_url", False, id="uwsgi"),
-        pytest.param(UWSGI, "text_url", True, id="uwsgi after a call"),
-        pytest.param(UWSGI, "http_url", True, id="uwsgi after a call over http"),
-        pytest.param(UWSGI_GEVENT, "text_url", True, id="uwsgi with gevent after a call"),
-        pytest.param(GUNICORN, "text_url", True, id="gunicorn after a call"),
-        pytest.param(GUNICORN_GEVENT, "text_url", True, id="gunicorn with gevent after a call"),
+        pytest.param(UWSGI, "text_url", "", id="uwsgi"),
+        pytest.param(UWSGI, "text_url", "lookup", id="uwsgi during a name lookup"),
+        pytest.param(UWSGI, "text_url", "calls", id="uwsgi after a call"),
+        pytest.param(UWSGI, "http_url", "calls", id="uwsgi after a call over http"),
+        pytest.param(UWSGI_GEVENT, "text_url", "calls", id="uwsgi with gevent after a call"),
+        pytest.param(GUNICORN, "text_url", "calls", id="gunicorn after a call"),
+        pytest.param(GUNICORN_GEVENT, "text_url", "calls", id="gunicorn with gevent after a call"),
     ],
 )
 def test_forking_server_stores_each_write_once_and_stops(
-    project, server, protocol, calls_before_fork
+    project, server, protocol, before_fork
 ) -> None:
     (command, stop_signal), address = server, free_address()
     project.start("raftq", "work", "shop", "--concurrency", "8")
@@ -168,7 +174,7 @@ def test_forking_server_stores_each_write_once_and_stops(
         # A host name, because its lookup needs a thread.
         "RAFTQ_URL": getattr(project.node, protocol).replace("127.0.0.1", "localhost"),
         "BROKER": f"{project.node.text_url}/mails",
-        "CALLS_BEFORE_FORK": "yes" if calls_before_fork else "",
+        "BEFORE_FORK": before_fork,
     }
     process = project.start(*command.split(), address)
     until(lambda: _is_listening(address), "the server listens")
