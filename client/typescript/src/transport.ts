@@ -191,8 +191,10 @@ export class Transport {
     const anotherMayAccept = errors.length < count || errors.slice(-count).some(isTransient);
     if (!isTransient(last) && !(hasCode(last, ...NODE_SPECIFIC) && anotherMayAccept)) return undefined;
     if (errors.length % count) return 0;
+    // A slow lookup costs no node anything, and a longer pause could miss its answer.
+    const costlyRounds = Math.floor(errors.filter(({ cause }) => !(cause instanceof SlowLookupError)).length / count);
     return Math.max(
-      backoffMs(errors.length / count - 1, 50, 500),
+      backoffMs(Math.max(0, costlyRounds - 1), 50, 500),
       hasCode(last, "too_busy") ? (last.problem?.retry_after_ms ?? 0) : 0,
     );
   }

@@ -160,6 +160,20 @@ test("a timeout that the caller has set holds during a lookup, and the error nam
   assert.equal(names.length, 1);
 });
 
+test("the backoff does not grow while a lookup is slow", async (context) => {
+  slowResolver(context, 600_000);
+  const transport = new Transport(["http://n1.test:7677"], { timeoutMs: 60_000 });
+  const [controller, pauses] = [new AbortController(), [] as number[]];
+  const realSetTimeout = setTimeout;
+  context.mock.method(Math, "random", () => 0.001); // the jitter makes the pauses the only fractional delays
+  context.mock.method(globalThis, "setTimeout", (callback: () => void, ms: number) => {
+    if (ms < 1_000 && ms % 1 && pauses.push(Math.ceil(ms)) === 3) controller.abort();
+    return realSetTimeout(callback, ms);
+  });
+  await assert.rejects(transport.call("POST", "/", {}, { signal: controller.signal }));
+  assert.deepEqual(pauses, [50, 50, 50]);
+});
+
 test("no retry is sent after a pause of this process", async (t) => {
   const now = performance.now.bind(performance);
   let [posts, tokens, pausedMs] = [0, 0, 0];

@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
@@ -95,6 +96,20 @@ async def test_failover_extends_only_a_default_timeout_for_a_slow_lookup(
             "time", ClusterRequest(), dict, timeout_s=timeout_s
         )
     assert channel.attempts == attempts
+
+
+async def test_failover_grows_its_backoff_only_for_failures_other_than_slow_lookups():
+    class RefusingChannel(UnresolvedChannel):
+        async def send(self, *_: object) -> tuple[int, bytes]:
+            reply = await super().send()
+            if self.attempts <= 6:
+                raise raftq.ConnectionLost("refused")
+            return reply
+
+    backoff = Mock(delay_s=Mock(return_value=0.0))
+    failover = Failover([RefusingChannel()], timeouts=Timeouts(backoff=backoff))
+    await failover.call("time", ClusterRequest(), dict, timeout_s=60.0)
+    assert [call.args[0] for call in backoff.delay_s.call_args_list] == [0, 0, 0, 0, 1, 2]
 
 
 async def test_slow_lookup_does_not_extend_the_retries_of_a_key_that_earlier_calls_have_used():
