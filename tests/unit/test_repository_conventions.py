@@ -69,23 +69,25 @@ class Facts(NamedTuple):
     functions: tuple[tuple[int, str, int], ...]  # line, name, lines without the docstring
     sleeps: tuple[int, ...]  # lines of unit tests that wait for time to pass
     untaken: tuple[str, ...]  # arguments that a class documents, and its constructor does not take
+    shadowed: tuple[str, ...]  # names in the annotations of a class that are also its methods
 
 
 @cache
 def facts(path: Path) -> Facts:
     text = (ROOT / path).read_text(encoding="utf-8")
     module = ast.parse(text)
-    functions, untaken = [], list[str]()
+    functions, untaken, shadowed = [], list[str](), list[str]()
     for node in statements(module):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             functions.append((node.lineno, node.name, body_lines(node)))
         elif isinstance(node, ast.ClassDef):
             untaken += untaken_arguments(node)
+            shadowed += shadowed_types(node)
     is_unit_test = path.parts[:2] == ("tests", "unit")
     nodes = ast.walk(module) if is_unit_test and ".sleep(" in text else ()
     sleeps = tuple(node.lineno for node in nodes if isinstance(node, ast.Call) and is_sleep(node))
     says = ast.get_docstring(module) is not None
-    return Facts(says, tuple(functions), sleeps, tuple(untaken))
+    return Facts(says, tuple(functions), sleeps, tuple(untaken), tuple(shadowed))
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
@@ -104,6 +106,16 @@ def untaken_arguments(node: ast.ClassDef) -> list[str]:
     taken = {part.arg for each in made for part in ast.walk(each) if isinstance(part, ast.arg)}
     named = re.findall(r"^    \*?(\w+): ", listed[1], re.MULTILINE)
     return [f"{node.name}: {name}" for name in named if name not in taken]
+
+
+def shadowed_types(node: ast.ClassDef) -> list[str]:
+    methods = [it for it in node.body if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)]
+    annotations = [it.annotation for it in node.body if isinstance(it, ast.AnnAssign)]
+    for method in methods:
+        arguments = [it for it in ast.walk(method.args) if isinstance(it, ast.arg)]
+        annotations += filter(None, [method.returns, *(it.annotation for it in arguments)])
+    named = {it.id for each in annotations for it in ast.walk(each) if isinstance(it, ast.Name)}
+    return [f"{node.name}.{method.name}" for method in methods if method.name in named]
 
 
 def is_sleep(call: ast.Call) -> bool:
@@ -237,6 +249,11 @@ def test_docstrings_reference_only_existing_names() -> None:
 
 def test_class_docstrings_list_only_existing_arguments() -> None:
     assert [f"{path}: {name}" for path in modules() for name in facts(path).untaken] == []
+
+
+def test_methods_shadow_no_type_in_annotations() -> None:
+    """Python 3.14 evaluates annotations late, in the scope of the class, so ``inspect.signature`` would raise."""
+    assert [f"{path}: {name}" for path in modules() for name in facts(path).shadowed] == []
 
 
 def extra_keys(path: Path) -> Iterator[object]:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from raftq.wire.tokens import ALL_PERMISSIONS, TokenReply
 from raftq_cluster.auth import sign_in
 from raftq_cluster.auth.issuer import ProviderUnavailableError
+from raftq_cluster.auth.sign_in import Provider, SignedIn, SignInRequest
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal, grant_texts
@@ -123,11 +124,11 @@ class Authenticator:
         service = self._restricted(self.service, principal, digest=digest, waits=self._waits)
         return TokenSession(service, digest, self.generation)
 
-    def providers(self) -> list[sign_in.Provider]:
+    def providers(self) -> list[Provider]:
         """Return the identity providers that people can use to sign in on the dashboard."""
         return [] if self._tokens is None else sign_in.providers(self._tokens.signed)
 
-    async def sign_in(self, request: sign_in.SignInRequest, address: str) -> sign_in.SignedIn:
+    async def sign_in(self, request: SignInRequest, address: str) -> SignedIn:
         """Get a token from the identity provider for a person who signs in on the dashboard from ``address``.
 
         Raises:
