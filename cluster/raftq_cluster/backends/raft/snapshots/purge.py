@@ -12,7 +12,7 @@ A purge forces the steps of compaction:
 2. It copies the live values out of every value file that contains a deleted value. After another snapshot, these files
    can be deleted. The copies need disk space, so this is done in batches. Each batch uses at most half of the space
    that is available for new tasks.
-3. It discards the older segments, as soon as no reachable follower needs them.
+3. It discards the older segments, as soon as the log is no longer kept for a lagging or absent follower.
 
 Because these are ordinary compaction steps, a crash needs no special recovery. The caller just repeats the purge.
 """

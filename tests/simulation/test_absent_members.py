@@ -1,0 +1,173 @@
+"""The leader keeps its log for a member that is away, within limits on time, disk space and memory."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import pytest
+
+from raftq_cluster.backends.raft.node import LAGGING_S
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.snapshots import compaction
+from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.backends.values.source import SpillLimits
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Modified, Outcome
+from tests.simulation.node import DIRECTORY, SimNode
+from tests.simulation.simulation import simulation_environment
+from tests.simulation.steady_run import Run
+from tests.support.state_machine.task_table import modify, target
+
+# The sizes are about a thousandth of the real ones.
+RESERVE_BYTES = 64 << 10
+SEGMENT_BYTES = RESERVE_BYTES // 4
+LIMITS = CompactionLimits(
+    min_bytes_between=32 << 10,
+    entries_kept=0,
+    bytes_kept=8 << 10,
+    bytes_lagging=64 << 10,
+    min_early_bytes=SEGMENT_BYTES,
+    min_disk_free_bytes=RESERVE_BYTES,
+)
+VALUE_BYTES = 4 << 10
+BACKLOG_BYTES = 400 << 10
+IDS = (f"t{number}" for number in count())
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    """Three nodes with a backlog in value files."""
+    monkeypatch.setattr("tests.simulation.cluster.UPGRADE_SHARE", 0.0)
+    with simulation_environment():
+        run = Run(1)
+        cluster = run.cluster
+        cluster.compaction_limits, cluster.segment_bytes = LIMITS, SEGMENT_BYTES
+        cluster.spill_limits = SpillLimits(512, 16 << 10, 0)
+        cluster.limits = replace(cluster.limits, min_disk_free_bytes=RESERVE_BYTES)
+        run.form()
+        for _ in range(BACKLOG_BYTES // VALUE_BYTES):
+            insert(run)
+        run.wait(2.0)
+        yield run
+
+
+def submit(run: Run, operation: op.Operation) -> Outcome:
+    leader = run.leader()
+    outcome: Outcome = run.result(leader, lambda: leader.service.run([operation]))[1][0]
+    return outcome
+
+
+def insert(run: Run, size_bytes: int = VALUE_BYTES) -> Modified:
+    task = op.Insert("/q", next(IDS), value=bytes(size_bytes), encoding=op.BYTES)
+    outcome = submit(run, modify(inserts=[task]))
+    assert isinstance(outcome, Modified), outcome
+    return outcome
+
+
+def pass_through(run: Run, size_bytes: int) -> None:
+    """Let the log grow by this much, without letting the state grow."""
+    for _ in range(size_bytes // VALUE_BYTES):
+        submit(run, modify(deletes=[*map(target, insert(run).inserted)]))
+        run.wait(0.1)
+
+
+def stop(run: Run, node: SimNode) -> SimNode:
+    """Stop a node gracefully, and keep it down."""
+    node.may_start = False
+    node.stop()
+    run.wait(5.0, lambda: not node.is_alive and run.cluster.leader)
+    return node
+
+
+def snapshots_on_return(run: Run, node: SimNode) -> int:
+    """Start a node, and return how many snapshots it needs to catch up."""
+    index = run.leader().running.applier.index
+    node.may_start = True
+    node.start()
+    run.wait(20.0, lambda: node.is_serving and node.running.applier.index >= index)
+    assert node.running.applier.index >= index
+    return run.cluster.coverage.counts["snapshots installed"]
+
+
+def log_bytes(node: SimNode) -> int:
+    return sum(len(node.disk.content(path)) for path in node.disk.paths() if path.suffix == ".log")
+
+
+def test_follower_catches_up_from_the_log_after_ten_minutes(run: Run) -> None:
+    follower = stop(run, run.follower())
+    run.wait(600.0)
+    pass_through(run, BACKLOG_BYTES // 2)
+    assert snapshots_on_return(run, follower) == 0
+
+
+def test_log_for_a_dead_member_is_dropped_after_the_time_limit(run: Run) -> None:
+    stop(run, run.follower())
+    pass_through(run, BACKLOG_BYTES)
+    assert log_bytes(run.leader()) > BACKLOG_BYTES
+    run.wait(LAGGING_S)
+    assert log_bytes(run.leader()) < BACKLOG_BYTES // 4
+
+
+def test_log_for_a_dead_member_is_dropped_at_twice_the_size_of_the_state(run: Run) -> None:
+    stop(run, run.follower())
+    sizes = []
+    for _ in range(12):
+        pass_through(run, BACKLOG_BYTES // 4)
+        sizes.append(log_bytes(run.leader()))
+    assert BACKLOG_BYTES < max(sizes) < 3 * BACKLOG_BYTES
+    assert sizes[-1] < BACKLOG_BYTES // 4
+
+
+def test_log_for_a_dead_member_is_limited_by_the_memory_for_tasks(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    max_entries = 100
+    max_memory_bytes = max_entries * compaction.MEMORY_PER_LAGGING_ENTRY
+    small = partial(NodeEnvironment, max_memory_bytes=max_memory_bytes)
+    monkeypatch.setattr("tests.simulation.node.NodeEnvironment", small)
+    monkeypatch.setattr(compaction, "MIN_ENTRIES_LAGGING", 0)
+    for node in run.nodes:
+        snapshots_on_return(run, stop(run, node))
+    stop(run, run.follower())
+    lengths = []
+    for _ in range(max_entries):
+        pass_through(run, VALUE_BYTES)  # two entries
+        lengths.append(len(run.leader().running._wal.memory))
+    assert max_entries < max(lengths) < 1.5 * max_entries
+
+
+@pytest.mark.parametrize("free_bytes", [3 * RESERVE_BYTES, 7 * RESERVE_BYTES])
+def test_log_for_a_dead_member_does_not_fill_a_small_disk(run: Run, free_bytes: int) -> None:
+    stop(run, run.follower())
+    leader = run.leader()
+    leader.disk.resize(leader.disk.used_bytes() + free_bytes)
+    for _ in range(2 * BACKLOG_BYTES // VALUE_BYTES):
+        pass_through(run, VALUE_BYTES)
+        assert leader.disk.free_bytes(DIRECTORY) > RESERVE_BYTES
+    assert run.leader() is leader
+
+
+def test_log_for_a_dead_member_leaves_space_for_a_large_insert(run: Run) -> None:
+    stop(run, run.follower())
+    leader = run.leader()
+    leader.disk.resize(leader.disk.used_bytes() + 12 * RESERVE_BYTES)
+    pass_through(run, 8 * RESERVE_BYTES)
+    run.wait(3.0)
+    insert(run, 4 * RESERVE_BYTES)
+    insert(run)
+
+
+def test_log_for_a_dead_member_counts_as_room_for_new_tasks(run: Run) -> None:
+    """Storage quotas and the warning about a filling disk are computed from the room."""
+    stop(run, run.follower())
+    leader = run.leader()
+    leader.disk.resize(leader.disk.used_bytes() + 4 * BACKLOG_BYTES)
+    run.wait(2.0)
+    room_bytes = leader.running.load().disk_room.size_bytes
+    pass_through(run, BACKLOG_BYTES)
+    run.wait(2.0)
+    assert log_bytes(leader) > BACKLOG_BYTES
+    assert leader.running.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
