@@ -1,9 +1,11 @@
 """The leader keeps its log for a member that is away, within limits on time, disk space and memory."""
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from unittest import mock
 
 import pytest
 
@@ -101,6 +103,22 @@ def test_follower_catches_up_from_the_log_after_ten_minutes(run: Run) -> None:
     run.wait(600.0)
     pass_through(run, BACKLOG_BYTES // 2)
     assert snapshots_on_return(run, follower) == 0
+
+
+@pytest.mark.parametrize("closing_s", [0.0, 0.1])
+def test_stopped_leader_catches_up_from_the_log(run: Run, closing_s: float) -> None:
+    """While the leader closes its connections, its successor may send it an entry that it no longer accepts."""
+    leader = run.leader()
+    disconnect = leader.network.stop
+
+    async def disconnect_later() -> None:
+        await asyncio.sleep(closing_s)
+        await disconnect()
+
+    with mock.patch.object(leader.network, "stop", disconnect_later):
+        stop(run, leader)
+    pass_through(run, BACKLOG_BYTES // 2)
+    assert snapshots_on_return(run, leader) == 0
 
 
 def test_log_for_a_dead_member_is_dropped_after_the_time_limit(run: Run) -> None:

@@ -146,13 +146,9 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        # A follower normally needs the entries after ``match``. But right after it has received a snapshot, ``match``
-        # still points into the compacted part of the log. Use ``next`` for such a follower.
-        needed = [
-            progress.match + 1 if progress.match >= base else progress.next
-            for progress in live
-            if progress.next > base
-        ]
+        # ``match`` is below the log after an election or a snapshot transfer, until the follower has replied. Keep the
+        # whole log for such a follower. ``next`` would be too high, because it counts entries that may never arrive.
+        needed = [max(progress.match, base) + 1 for progress in live if progress.next > base]
         return min(needed, default=None)
 
     def on_up(self, peer: str) -> None:
