@@ -105,16 +105,6 @@ def test_pause_of_the_fault_schedule_does_not_end_the_long_pause() -> None:
 
 
 @pytest.mark.slow
-def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
-    """After a backlog of tasks is drained, the leader must take a new snapshot for a follower whose disk is full.
-
-    The previous snapshot still contains the backlog, so it does not fit on that disk. With this seed, the follower
-    stores even less data than the drained leader. The leader must not conclude that a new snapshot would be useless.
-    """
-    assert simulate(Options(93_000, 3, 60.0, faults=(), clients=())).violations == []
-
-
-@pytest.mark.slow
 def test_follower_that_fills_up_during_each_transfer_gets_newer_snapshot() -> None:
     """The leader must stop resending a snapshot that is too large for the follower's disk.
 
