@@ -10,9 +10,10 @@ Needs the package ``cryptography`` (install ``raftq[certs]``), which nothing els
 import datetime as dt
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -33,6 +34,10 @@ _PUBLIC_MODE: Final = 0o644
 
 class InvalidCaError(Exception):
     """The CA in the directory cannot be used. The message is one sentence."""
+
+
+class WrongKindError(Exception):
+    """A file is not the kind of certificate that would replace it. The message is one sentence."""
 
 
 class Pair(NamedTuple):
@@ -136,6 +141,24 @@ class CertificateAuthority:
         pair = Pair(self._folder / f"{stem}.pem", self._folder / f"{stem}.key")
         _write_pair(pair, builder.sign(self._key, hashes.SHA256()), key)
         return pair
+
+
+def hosts_of(path: Path, kind: Literal["node", "client"]) -> list[str]:
+    """Return the host names and addresses of a certificate that is about to be replaced; [] if there is no file.
+
+    Raises:
+        WrongKindError: the file is not a raftq certificate of this kind.
+        OSError: the file cannot be read.
+    """
+    if not path.exists():
+        return []
+    with suppress(ValueError, x509.ExtensionNotFound):
+        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+        if any(uri.startswith(NODE_URI if kind == "node" else CLIENT_URI) for uri in uris):
+            return [str(it.value) for it in names if isinstance(it, x509.DNSName | x509.IPAddress)]
+    raise WrongKindError(f"{path} is not a {kind}'s certificate; to replace it, delete it first")
 
 
 def _builder(

@@ -227,3 +227,82 @@ def test_cert_dev_client_leaves_node_cert_unchanged(tmp_path):
     before = (tmp_path / "n1.pem").read_bytes()
     make(tmp_path, "--client", "reports")
     assert (tmp_path / "n1.pem").read_bytes() == before
+
+
+def contents(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+def refusal(folder, *arguments):
+    """Return the error of a command that must fail, and change nothing in ``folder``."""
+    before = contents(folder)
+    ran = invoke(RecordingClient(), "cert", "dev", *arguments)
+    assert (ran.code, contents(folder)) == (2, before)
+    return ran.err
+
+
+def test_cert_dev_says_whether_it_has_created_a_ca(tmp_path):
+    issued = f"issued n1.pem, client.pem in {tmp_path}, valid for 365 days"
+    created, *rest = make(tmp_path, "n1").err.splitlines()
+    assert created.startswith(f"created a new CA in {tmp_path}; no existing node or client trusts")
+    assert rest == [issued]
+    assert make(tmp_path, "n1").err.splitlines() == [issued]
+
+
+@pytest.mark.parametrize("again", [(), ("n1",), ("n1=10.0.0.9",), ("--renew", "n1")])
+def test_cert_dev_renewal_keeps_the_hosts_and_renews_the_client(tmp_path, again):
+    make(tmp_path, "n1=q.example,10.0.0.1,2001:db8::1")
+    before = contents(tmp_path)
+    make(tmp_path, *again)
+    renewed = {path.stem for path, data in contents(tmp_path).items() if data != before[path]}
+    assert renewed == {"n1", "client"}
+    for host in ("q.example", "10.0.0.1", "2001:db8::1"):
+        shake_hands(server_of(tmp_path, "n1"), client_of(tmp_path, "client"), host)
+
+
+def test_cert_dev_drops_a_host_once_the_old_certificate_is_deleted(tmp_path):
+    make(tmp_path, "n1=q.example")
+    (tmp_path / "n1.pem").unlink()
+    make(tmp_path, "n1")
+    with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
+        shake_hands(server_of(tmp_path, "n1"), client_of(tmp_path, "client"), "q.example")
+
+
+def test_cert_dev_without_out_does_not_overlook_a_ca_in_the_working_directory(
+    tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    make(".", "n1")
+    assert "--out ." in refusal(tmp_path, "n1")
+    make("raftq-certs", "n1")  # as for a rotation of the CA
+
+
+def test_cert_dev_renew_creates_no_ca(tmp_path):
+    error = refusal(tmp_path, "--renew", "n1", "--out", str(tmp_path / "misspelt"))
+    assert "ca.key is missing" in error
+
+
+def test_cert_dev_renew_refuses_a_node_whose_hosts_it_cannot_know(tmp_path):
+    make(tmp_path, "n1")
+    assert "n2.pem is missing" in refusal(tmp_path, "--renew", "n1", "n2", "--out", str(tmp_path))
+
+
+def test_cert_dev_replaces_no_certificate_with_one_of_a_new_ca(tmp_path):
+    make(tmp_path, "n1")
+    for name in ("ca.pem", "ca.key"):  # what is left is a standalone node's directory
+        (tmp_path / name).unlink()
+    assert "ca.key is missing" in refusal(tmp_path, "n1", "--out", str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "why"),
+    [
+        (("n2", "--client", "n1"), "n1.pem is not a client's certificate"),
+        (("n2", "reports"), "reports.pem is not a node's certificate"),
+        (("n2", "notes"), "notes.pem is not a node's certificate"),
+    ],
+)
+def test_cert_dev_replaces_no_file_of_another_kind(tmp_path, arguments, why):
+    make(tmp_path, "n1", "--client", "reports")
+    (tmp_path / "notes.pem").write_text("no certificate")
+    assert why in refusal(tmp_path, *arguments, "--out", str(tmp_path))
