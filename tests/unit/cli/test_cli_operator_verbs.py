@@ -232,6 +232,11 @@ def test_check_without_thresholds_is_ok_with_leader():
     assert ran.out == "OK: n1 leads; queues: 1, ready tasks: 50\n"
 
 
+def test_check_counts_paused_queues():
+    ran = check(queues=[queue(ready=50, paused=True), queue(name="other", ready=1)])
+    assert ran.out == "OK: n1 leads; queues: 2, paused: 1, ready tasks: 51\n"
+
+
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
