@@ -125,7 +125,7 @@ class Queues extends Page {
     const busiest = list.filter(({ claimable }) => claimable).sort((a, b) => b.claimable - a.claimable)[0]
     const found = this.sorted(list)
     const message = busiest
-      ? html`<b>${busiest.name}</b> has the largest backlog: ${waiting(busiest.claimable)}, latency
+      ? html`<b>${busiest.name}</b> has the largest unpaused backlog: ${waiting(busiest.claimable)}, latency
           ${formatDuration(now() - busiest.since)}.`
       : list.some((each) => each.waiting) ? 'The waiting tasks are held back, and need no more workers.' : 'No backlog.'
     return html`
