@@ -9,7 +9,10 @@ import re
 from raftq_cluster.backends.postgres.schema import migrations
 
 # The checksum of each migration, by its number.
-FROZEN = {1: "515f12491a1d40852041251af9dd1394c219c858da4cdae234aaacee38e4b674"}
+FROZEN = {
+    1: "515f12491a1d40852041251af9dd1394c219c858da4cdae234aaacee38e4b674",
+    2: "56d61377133126a878fa8b37e57b1f2bb570748d14939fe701c6014ab655274e",
+}
 
 
 def checksum(sql: str) -> str:

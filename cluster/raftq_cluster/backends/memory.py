@@ -11,6 +11,7 @@ from itertools import chain
 from raftq_cluster.backends.api import (
     SAME,
     BackendError,
+    DigestOf,
     MemberChange,
     MemberDigest,
     MemberStatus,
@@ -80,7 +81,12 @@ class MemoryBackend(LogBackend):
         return queue is not None and bool(queue.held or queue.has_batch(self.now_ms()))
 
     def advertise(
-        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+        self,
+        http: str,
+        text: str,
+        workers: WorkersOf = list,
+        warnings: WarningsOf = list,
+        tokens_digest: DigestOf = str,
     ) -> None:
         """Do nothing: there are no other members."""
 

@@ -156,3 +156,30 @@ def test_parse_grants_merges_permissions_per_pattern() -> None:
 def test_parse_grants_limits_pattern_count() -> None:
     with pytest.raises(ValueError, match=str(MAX_GRANTS)):
         parse_grants([f"read:/q{number}" for number in range(MAX_GRANTS + 1)])
+
+
+ONE = entry_text("one", digest_of(SECRET), ["read,insert:/a"])
+TWO = entry_text("two", digest_of(OTHER), ["all:*"])
+QUOTA = '[[quota]]\nprefix = "/a"\nmax_tasks = 1'
+ISSUER = '[[issuer]]\nurl = "https://id.example"\naudience = "raftq"'
+GRANT = '[[issuer.grant]]\nclaim = "groups"\nhas = "ops"\npermissions = ["all:*"]'
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_same"),
+    [
+        ((QUOTA, "# a comment", TWO, ONE, ISSUER, GRANT), True),
+        ((ONE, QUOTA, ISSUER, GRANT), False),
+        ((ONE.replace("/a", "/b"), TWO, QUOTA, ISSUER, GRANT), False),
+        ((ONE.replace(digest_of(SECRET), digest_of("rq_3")), TWO, QUOTA, ISSUER, GRANT), False),
+        ((ONE, TWO, ISSUER, GRANT), False),
+        ((ONE, TWO, QUOTA, ISSUER), False),
+        (("not TOML",), True),  # the previous tokens stay in use
+    ],
+)
+def test_token_store_digest_changes_with_the_meaning_of_the_file(tmp_path, entries, is_same):
+    store = TokenStore(tokens_file(tmp_path, ONE, TWO, QUOTA, ISSUER, GRANT))
+    before = store.digest
+    tokens_file(tmp_path, *entries)
+    store.refresh(always=True)
+    assert (store.digest == before) == is_same

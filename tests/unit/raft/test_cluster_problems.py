@@ -35,7 +35,7 @@ class Cluster:
         self.statuses[id_] = MemberStatuses(
             self.group[id_].engine, clocks, rollbacks, id_, lambda: self.group.seconds
         )
-        self.statuses[id_].advertise("", "", list, lambda: self.warnings[id_])
+        self.statuses[id_].advertise("", "", list, lambda: self.warnings[id_], str)
 
     async def run(self, seconds: int = 8) -> None:
         for _ in range(seconds):

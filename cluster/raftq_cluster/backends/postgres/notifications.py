@@ -19,6 +19,7 @@ from uuid import UUID, uuid4
 
 from raftq_cluster.backends.api import (
     NO_LIMIT,
+    DigestOf,
     MemberStatus,
     NodeLimit,
     WarningsOf,
@@ -53,13 +54,14 @@ WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
     INSERT INTO {schema}.member (session, name, http, text, version, applied, applied_id, applied_hash, reads_format,
-        workers, warnings, max_stored_bytes, needed_index)
-    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 FROM {no_wait}
+        workers, warnings, max_stored_bytes, needed_index, tokens_digest)
+    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14 FROM {no_wait}
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
         workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at,
-        needed_index = excluded.needed_index, applied_id = excluded.applied_id, applied_hash = excluded.applied_hash)
+        needed_index = excluded.needed_index, applied_id = excluded.applied_id, applied_hash = excluded.applied_hash,
+        tokens_digest = excluded.tokens_digest)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
-    m.max_stored_bytes,
+    m.max_stored_bytes, coalesce(m.tokens_digest, ''),
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
     greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint, m.applied_id, m.applied_hash
 FROM {schema}.member m
@@ -88,6 +90,7 @@ class Peer(NamedTuple):
     workers: tuple[WorkerStatus, ...]
     warnings: Sequence[str]
     max_stored_bytes: int
+    tokens_digest: str
     silent_ms: int  # time since the node last updated its row
     up_ms: int
     applied_id: UUID = START.id
@@ -109,6 +112,7 @@ class Peer(NamedTuple):
             warnings=tuple(self.warnings),
             verified=verified or 0,
             has_diverged=verified is None,
+            tokens_digest=self.tokens_digest,
         )
 
 
@@ -179,6 +183,7 @@ class Peers:
         self.http = self.text = ""
         self.workers: WorkersOf = list
         self.warnings: WarningsOf = list
+        self.tokens_digest: DigestOf = str
         self.max_stored_bytes = sys.maxsize
 
     def members(self) -> tuple[MemberStatus, ...]:
@@ -194,6 +199,7 @@ class Peers:
             workers=(),  # the service adds this node's workers and warnings
             warnings=(),
             max_stored_bytes=self.max_stored_bytes,
+            tokens_digest=self.tokens_digest(),
             silent_ms=0,
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
@@ -271,6 +277,7 @@ class Peers:
             list(self.warnings()),
             self.max_stored_bytes,
             self._reader.oldest_needed_index(),
+            self.tokens_digest(),
         )
         sql = _UPDATE_MEMBERS.format(
             schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT

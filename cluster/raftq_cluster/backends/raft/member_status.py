@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import ValidationError, convert
 
-from raftq_cluster.backends.api import MemberStatus, WarningsOf, WorkersOf, WorkerStatus
+from raftq_cluster.backends.api import DigestOf, MemberStatus, WarningsOf, WorkersOf, WorkerStatus
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockReport, ClockStates
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition
@@ -84,6 +84,7 @@ class PeerStatus(NamedTuple):
     storage: StorageUse = StorageUse()
     has_lost_commits: bool = False
     outage: str = ""
+    tokens_digest: str = ""
 
 
 _NO_REPORT: Final = PeerStatus(
@@ -126,6 +127,7 @@ class MemberStatuses:
         # Until ``advertise`` is called, ``list`` serves as a callback that returns no workers.
         self._workers: WorkersOf = list
         self._warnings: WarningsOf = list
+        self._tokens_digest: DigestOf = str
         self.is_full = self.disk_stalled = self.has_lost_commits = False
         self.storage = StorageUse()
         self.sync_times = SyncTimes()
@@ -143,12 +145,20 @@ class MemberStatuses:
         self.on_report: Callable[[str, PeerStatus], None] = lambda _peer, _report: None
         engine.on(StatusUpdate, self._on_status)
 
-    def advertise(self, http: str, text: str, workers: WorkersOf, warnings: WarningsOf) -> None:
-        """Publish the addresses of this node's servers, the workers that are connected to them, and its warnings."""
+    def advertise(
+        self,
+        http: str,
+        text: str,
+        workers: WorkersOf,
+        warnings: WarningsOf,
+        tokens_digest: DigestOf,
+    ) -> None:
+        """Publish this node's addresses, the workers that are connected to it, its warnings and its tokens digest."""
         self._http = http
         self._text = text
         self._workers = workers
         self._warnings = warnings
+        self._tokens_digest = tokens_digest
         self.tick()
 
     def tick(self) -> None:
@@ -204,6 +214,7 @@ class MemberStatuses:
                 "leader": self._engine.consensus.leader,
                 "unreachable": self._unreachable(),
                 "warnings": self._warnings(),
+                "tokens_digest": self._tokens_digest(),
                 "outage": self._lasting_outage(),
                 "relayed": self._reports_to_relay(),
             }
@@ -267,6 +278,7 @@ class MemberStatuses:
             leader=_text_of(fields, "leader"),
             unreachable=_field(fields, "unreachable", tuple[str, ...], ()),
             warnings=_field(fields, "warnings", tuple[str, ...], ()),
+            tokens_digest=_text_of(fields, "tokens_digest"),
         )
 
     def has_disk_space(self, peer: str) -> bool:
@@ -352,6 +364,7 @@ class MemberStatuses:
             unreachable=report.unreachable,
             warnings=report.warnings,
             outage=report.outage,
+            tokens_digest=report.tokens_digest,
             is_relayed=relayed is not None,
             memory_bytes=report.storage.memory_bytes,
             value_file_bytes=report.storage.value_file_bytes,
@@ -376,6 +389,7 @@ class MemberStatuses:
             unreachable=self._unreachable(),
             storage=self.storage,
             outage=self._lasting_outage(),
+            tokens_digest=self._tokens_digest(),
         )
 
     def is_lost(self, peer: str) -> bool:
