@@ -35,6 +35,25 @@ def test_memory_bytes_uses_lowest_limit_of_parent_cgroups(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
+    ("group", "limited"),
+    [
+        ("docker/0123", ""),  # a container has its own group mounted in place of the root
+        ("queues.slice/raftqd.service", "queues.slice/raftqd.service"),
+        ("queues.slice/raftqd.service", "queues.slice"),
+    ],
+)
+def test_memory_bytes_honors_cgroup_v1_limit(tmp_path: Path, group: str, limited: str) -> None:
+    folder = tmp_path / "sys/fs/cgroup/memory" / limited
+    folder.mkdir(parents=True)
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text(f"5:pids:/\n4:memory:/{group}\n0::/\n")
+    (folder / "memory.limit_in_bytes").write_text("5000000\n")
+    assert memory_bytes(tmp_path) == 5_000_000
+    (folder / "memory.limit_in_bytes").write_text("9223372036854771712\n")  # no limit
+    assert memory_bytes(tmp_path) == memory_bytes(tmp_path / "nothing")
+
+
+@pytest.mark.parametrize(
     ("flags", "max_held"),
     [
         ({}, 250_000),
