@@ -206,6 +206,19 @@ def test_compose_services_are_bounded_and_hardened(compose):
         }
 
 
+def test_compose_services_set_no_ulimits(compose):
+    """Docker 20.10 does not start a container whose ``ulimits`` are above those that the engine may set."""
+    assert [name for name, service in compose.services.items() if "ulimits" in service] == []
+
+
+def test_compose_cli_has_no_writable_volume(compose):
+    """Docker gives a ``VOLUME`` an anonymous volume, which ``read_only`` does not cover, and ``--rm`` deletes."""
+    service, image = compose.services["raftq"], Dockerfile()
+    assert image.value_of("WORKDIR") == image.value_of("VOLUME")
+    assert service["tmpfs"] == [f"{image.value_of('VOLUME')}:ro"]
+    assert all(mount.endswith(":ro") for mount in service["volumes"])
+
+
 def test_compose_volumes_are_declared_and_used_and_files_exist(compose):
     sources = {
         mount.partition(":")[0]

@@ -312,6 +312,20 @@ def test_compose_node_stops_in_time_and_catches_up_after_restart(deployment):
     assert (status, len(document["tasks"])) == (200, 1)
 
 
+def test_compose_node_rejoins_after_losing_its_volume(deployment):
+    deployment.processes["n3"].terminate()
+    deployment.processes["n3"].wait(PATIENCE_S)
+    volume = deployment.containers["n3"].sandbox.path("/var/lib/raftq").resolve()
+    shutil.rmtree(volume)
+    volume.mkdir()
+    removed = raftq(deployment, "cluster", "remove", "n3", "--yes")
+    assert removed.returncode == 0, removed.stderr
+    deployment.processes["n3"] = deployment.stack.enter_context(deployment.node("n3"))
+    until_ready(deployment.processes["n3"])
+    _status, document = request(deployment, "n3", "GET", "/v1/cluster")
+    assert {member["id"] for member in document["members"]} == set(NODES)
+
+
 # --- Kubernetes ----------------------------------------------------------------------------------
 
 

@@ -27,7 +27,7 @@ BUILD_S: Final = 400.0  # long enough to install a virtual environment from the 
 # Paths below _OWN_PATHS are mapped into the sandbox, and those below _HOST_PATHS stay unchanged. Any other absolute
 # path in a command is an error.
 _OWN_PATHS: Final = ("/opt", "/src", "/data", "/var/lib/raftq", "/secrets", "/node", "/deploy")
-_HOST_PATHS: Final = ("/usr/local/bin", "/usr/bin", "/bin")
+_HOST_PATHS: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/dev/shm")
 _PATH: Final = re.compile(r"(?<![\w./-])/[A-Za-z][\w./-]*")
 _EVERY_ADDRESS: Final = "0.0.0.0"
 
