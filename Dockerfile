@@ -5,14 +5,19 @@ ARG PYTHON_IMAGE=python:3.13.11-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS build
 WORKDIR /src
-RUN python -m venv --without-pip /opt/raftq
-# The same packages in every build, whatever has been published since.
-COPY deploy/requirements.txt ./
-RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --require-hashes --requirement requirements.txt
+RUN python -m venv --without-pip /opt/tools /opt/raftq
+# The same packages in every build, whatever has been published since. That includes the build backends, of which pip
+# would fetch the newest for an isolated build.
+COPY deploy/build-requirements.txt deploy/requirements.txt ./
+RUN python -m pip --python /opt/tools install --quiet --no-cache-dir --only-binary :all: \
+    --require-hashes --requirement build-requirements.txt
+RUN python -m pip --python /opt/tools wheel --quiet --no-cache-dir --no-build-isolation --wheel-dir wheels \
+    --require-hashes --requirement requirements.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY client/raftq client/raftq
 COPY cluster/raftq_cluster cluster/raftq_cluster
-RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-deps /src
+RUN python -m pip --python /opt/tools wheel --quiet --no-cache-dir --no-build-isolation --wheel-dir wheels --no-deps /src
+RUN python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-index --no-deps wheels/*.whl
 # The data directory. A new volume inherits its owner from the image, and the node restricts its mode when it starts.
 RUN mkdir /data
 

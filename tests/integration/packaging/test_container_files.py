@@ -76,9 +76,14 @@ def test_dockerignore_admits_only_copied_paths():
     assert all((REPOSITORY / name).exists() for name in copied)
 
 
+def hashed_pins(name: str) -> dict[str, str]:
+    """Return the versions of those packages in a lock file that have hashes."""
+    text = (REPOSITORY / name).read_text()
+    return dict(re.findall(r"^([\w-]+)==(\S+) .*\\\n    --hash=sha256:", text, re.MULTILINE))
+
+
 def test_image_requirements_pin_all_server_dependencies():
-    text = (REPOSITORY / "deploy/requirements.txt").read_text()
-    locked = dict(re.findall(r"^([\w-]+)==(\S+) .*\\\n    --hash=sha256:", text, re.MULTILINE))
+    locked = hashed_pins("deploy/requirements.txt")
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     needed = [
@@ -92,6 +97,29 @@ def test_image_requirements_pin_all_server_dependencies():
     ]
     for requirement in map(Requirement, needed):
         assert locked[requirement.name] in requirement.specifier, "regenerate the file"
+
+
+@pytest.mark.parametrize(
+    "name", ["deploy/build-requirements.txt", "scripts/requirements/release.txt"]
+)
+def test_build_requirements_pin_the_build_backend(name):
+    locked = hashed_pins(name)
+    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
+    for requirement in map(Requirement, project["build-system"]["requires"]):
+        assert locked[requirement.name] in requirement.specifier, "regenerate the file"
+
+
+@pytest.mark.parametrize("name", ["Dockerfile", "scripts/release"])
+def test_builds_run_only_locked_packages(name):
+    """An isolated build fetches the newest build backend, even with ``--require-hashes`` or ``--constraint``."""
+    text = (REPOSITORY / name).read_text().replace("\\\n", "")
+    commands = re.findall(
+        r"^[^#\n]*(?:pip\b.* (?:install|wheel) |pyproject-build).*", text, re.MULTILINE
+    )
+    assert commands
+    for command in commands:
+        assert re.search("--only-binary :all:|--no-(build-)?isolation|--no-index", command), command
+        assert re.search("--require-hashes|--constraint|--no-deps|--no-isolation", command), command
 
 
 # --- the file for Kubernetes ---------------------------------------------------------------------
