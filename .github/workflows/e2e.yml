@@ -15,6 +15,15 @@ jobs:
       - uses: actions/setup-node@v6
         with: {node-version: lts/*}
       - run: scripts/test --all
+  # On the runner's host, which has a container engine. The suite fails without one.
+  compose:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11"}
+      - run: scripts/e2e compose
   list:
     runs-on: ubuntu-latest
     outputs:
@@ -23,7 +32,7 @@ jobs:
       - uses: actions/checkout@v6
       - id: list
         working-directory: scripts/e2e.d
-        run: echo "suites=$(jq --null-input --compact-output '$ARGS.positional' --args -- *)" >>"$GITHUB_OUTPUT"
+        run: echo "suites=$(jq --null-input --compact-output '$ARGS.positional - ["compose"]' --args -- *)" >>"$GITHUB_OUTPUT"
   suite:
     needs: list
     runs-on: ubuntu-latest

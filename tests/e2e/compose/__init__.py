@@ -1,0 +1,1 @@
+"""The program behind ``scripts/e2e compose``."""
