@@ -11,6 +11,8 @@ from tests.support.in_process.node import MEMORY, START_MS
 from tests.support.protocols.entroq_peer import Entroq, doc_id, entroq, task_id
 from tests.support.state_machine.old_store import OLD_COUNTS, old_machine
 
+from raftq_cluster.dialects.entroq import handlers
+
 pytestmark = [pytest.mark.asyncio, PROTOCOLS]
 YEAR_MS = 365 * 86_400_000
 
@@ -223,3 +225,46 @@ async def test_modify_refuses_version_beyond_32_bits(protocol: int) -> None:
             assert "has 32 bits" in await eq.invalid(docDeletes=[doc_id(doc)])
             (new,) = (await eq.modify(inserts=[eq.insert("/q")]))["inserted"]
             await eq.modify(deletes=[task_id(new)])
+
+
+@pytest.mark.parametrize(
+    ("path", "field"),
+    [
+        ("/tasks?queue=/q0&limit=", "tasks"),
+        ("/tasks?queue=/q0&claimantId=me&limit=", "tasks"),
+        ("/queues?limit=", "queues"),
+        ("/queues/stats?limit=", "queues"),
+        ("/docs?query.namespace=/n0&query.limit=", "docs"),
+        ("/namespaces/stats?limit=", "namespaces"),
+    ],
+)
+async def test_list_is_refused_if_only_the_node_would_cut_it(
+    protocol: int, path: str, field: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving() as node, entroq(node, protocol) as eq:
+        await eq.modify(
+            inserts=[eq.insert(f"/q{n}") for n in "00012"],
+            docInserts=[eq.doc(namespace=f"/n{n}") for n in "00012"],
+        )
+        monkeypatch.setattr(handlers, "MAX_LISTED", 3)
+        for limit in (0, 4):
+            assert len((await eq.done("GET", f"{path}{limit}"))[field]) == 3
+        monkeypatch.setattr(handlers, "MAX_LISTED", 2)
+        assert len((await eq.done("GET", f"{path}2"))[field]) == 2
+        for limit in (0, 3):
+            answer = await eq.ask("GET", f"{path}{limit}")
+            assert answer.status != 200
+            assert "the limit max_listed is 2" in answer.document()["message"]
+
+
+async def test_tasks_of_a_claimant_are_refused_if_some_may_lie_beyond_the_limit(
+    protocol: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handlers, "MAX_LISTED", 2)
+    async with serving() as node, entroq(node, protocol) as eq:
+        for _ in range(3):
+            await put(eq)
+            await eq.try_claim("/q")
+        await put(eq, in_ms=60_000)
+        answer = await eq.ask("GET", "/tasks?queue=/q&claimantId=you&limit=2")
+        assert "the limit max_listed is 2" in answer.document()["message"]
