@@ -1,6 +1,8 @@
 """On PostgreSQL, a long pause doubles no write, and a step of the database's clock looks like one pause at most."""
 
 import asyncio
+from itertools import pairwise
+from typing import Any
 
 import pytest
 from tests.support.in_process.node import ManualClock
@@ -11,10 +13,11 @@ from tests.support.postgres.nodes import node_over
 from tests.support.postgres.server import PostgresServer, shared_server
 from tests.support.state_machine.task_table import modify
 
-from raftq_cluster.backends.postgres import backend
+from raftq_cluster.backends.postgres import backend, log_connection
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Time
+from raftq_cluster.service.pauses import LONG_PAUSE_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -72,3 +75,32 @@ async def test_now_ms_keeps_running_after_a_forward_step_in_the_entry_of_another
         monotonic_ms = backend._monotonic_ms
         monkeypatch.setattr(backend, "_monotonic_ms", lambda: monotonic_ms() + 32_000)
         assert idle.backend.now_ms() >= stepped.now_ms + 32_000
+
+
+async def test_now_ms_of_a_lagging_node_passes_its_pause_in_one_step(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In steps of one reply each, no check of the ``PauseGuard`` would see the pause."""
+    monkeypatch.setattr(log_connection, "MAX_ROWS", 1)
+    clock, is_resumed, seen_ms = ManualClock(), asyncio.Event(), []
+    async with (
+        node_over(database, clock=clock) as writer,
+        node_over(database) as lagging,
+    ):
+        assert isinstance(lagging.backend, backend.PostgresBackend)
+        clock.now_ms = lagging.backend.now_ms()
+        connection = lagging.backend._connection
+        fetch_log = connection._fetch_log
+
+        async def fetch_after_pause(*arguments: Any) -> Any:
+            await is_resumed.wait()
+            seen_ms.append(lagging.backend.now_ms())
+            return (await fetch_log(*arguments))[: log_connection.MAX_ROWS]
+
+        monkeypatch.setattr(connection, "_fetch_log", fetch_after_pause)
+        for _ in range(15):
+            clock.now_ms += LONG_PAUSE_MS // 2
+            await writer.do(op.Tick())
+        is_resumed.set()
+        await lagging.ask(Time())
+    assert max(later - earlier for earlier, later in pairwise(seen_ms)) > 5 * LONG_PAUSE_MS
