@@ -8,6 +8,7 @@ import os
 import secrets
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -17,7 +18,7 @@ import msgspec
 
 from raftq.cli.invocation import Invocation
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses, verify_addresses
-from raftq.errors import RaftqError
+from raftq.errors import RaftqError, Unavailable
 from raftq.platforms import sync
 from raftq.transport.credentials import Credentials, with_defaults
 from raftq.transport.urls import Address, parse_urls, split_secret
@@ -125,8 +126,13 @@ def read_chunks(path: str) -> Iterator[bytes]:
 
 async def read_chunks_async(path: str) -> AsyncIterator[bytes]:
     """Yield the content of a file, or of stdin, in chunks, without blocking the event loop."""
-    with _opened(path) as file:
-        while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+    loop = asyncio.get_running_loop()
+    with _opened(path) as file, ThreadPoolExecutor(1) as thread:
+        try:
+            thread.submit(int)  # starts the thread
+        except RuntimeError as error:
+            raise Unavailable(f"the file cannot be read now: {error}") from error
+        while chunk := await loop.run_in_executor(thread, file.read, CHUNK_BYTES):
             yield chunk
 
 

@@ -2,12 +2,12 @@
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Final, TypeVar
 
 from raftq.jobs.serialization.records import SCALARS, has_more_parts
+from raftq.transport.event_loop import DaemonExecutor
 
 T = TypeVar("T")
 
@@ -23,11 +23,12 @@ async def encode_without_blocking(encode: Callable[[object], T], result: object)
     if type(result) in SCALARS or not _is_large(result):
         return encode(result)
     # Use a new thread, because jobs may occupy all threads of the default executor.
-    with ThreadPoolExecutor(1, "raftq-encode") as thread:
-        encoding = asyncio.wrap_future(thread.submit(copy_context().run, encode, result))
-        while not encoding.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([encoding])
+    encoding: asyncio.Future[T] = asyncio.wrap_future(
+        DaemonExecutor().submit(copy_context().run, encode, result)
+    )
+    while not encoding.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([encoding])
     return encoding.result()
 
 

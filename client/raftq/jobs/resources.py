@@ -20,6 +20,7 @@ from contextvars import Context
 from typing import Any, Final, Generic, TypeVar
 
 from raftq.errors import MisuseError
+from raftq.transport.event_loop import try_to_start
 from raftq.worker.calls.threads import DaemonThreads
 from raftq.worker.exceptions import FatalWorkerError
 
@@ -52,10 +53,8 @@ class Resource(Generic[T]):
             # Open the resource in a helper thread, so that interrupting the job does not interrupt the opening. But if
             # the caller is the main thread, open it directly: the worker never interrupts the main thread, and a helper
             # could deadlock on an import lock that the main thread holds.
-            if threading.current_thread() is threading.main_thread():
+            if threading.current_thread() is threading.main_thread() or not try_to_start(thread):
                 self._try_to_open(errors)
-            else:
-                thread.start()
             while thread.is_alive() or (self._lock.locked() and not errors):
                 time.sleep(POLL_S)
             if errors:

@@ -2,6 +2,7 @@
 
 import logging
 from _thread import start_new_thread
+from contextlib import suppress
 
 
 def reopen_log_files_soon() -> None:
@@ -10,7 +11,10 @@ def reopen_log_files_soon() -> None:
     The signal may have interrupted a write to the log. ``threading.Thread`` is avoided, because its ``start`` waits for
     locks that the interrupted code may hold.
     """
-    start_new_thread(reopen_log_files, ())
+    with suppress(
+        RuntimeError
+    ):  # without a thread, the old files stay in use until the next signal
+        start_new_thread(reopen_log_files, ())
 
 
 def reopen_log_files() -> None:

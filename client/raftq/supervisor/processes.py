@@ -16,6 +16,7 @@ from typing import Final
 from raftq.platforms import exited_child, has_exited, is_stopped, memory_file, parents
 from raftq.supervisor import orphan_guard
 from raftq.supervisor.busy_leases import BusyLeases
+from raftq.transport.event_loop import try_to_start
 from raftq.worker.shared_state import SIZE_BYTES, SharedState
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
@@ -77,7 +78,8 @@ class WorkerProcess:
         if not self._renewal.is_alive():
             renewing = self._leases.renew_and_rest(self.pid)
             self._renewal = threading.Thread(target=asyncio.run, args=[renewing], daemon=True)
-            self._renewal.start()
+            if not try_to_start(self._renewal):
+                renewing.close()  # the supervisor's next check tries again
 
     def are_tasks_cancelled(self) -> bool:
         """Return whether ``renew_leases`` has found all tasks of the worker cancelled."""

@@ -113,14 +113,9 @@ class BatchCall:
         log = self._share_log()
         name = f"{task.queue} {task.id}"
         variables = services.contexts.new(task, log)
-        try:
-            self._work = handler.start(
-                services.threads, task, self, attempt=self._attempt, variables=variables, name=name
-            )
-        except RuntimeError as error:
-            # The system cannot start a thread, so treat that as a failure of the call.
-            self._work = services.threads.loop.create_future()
-            self._work.set_exception(error)
+        self._work = handler.start(
+            services.threads, task, self, attempt=self._attempt, variables=variables, name=name
+        )
         self._work.add_done_callback(lambda _work: log.close())
         self._work.add_done_callback(self._on_done)
         self._interrupt_if_unwanted()

@@ -20,6 +20,7 @@ from tests.support.client.scripted_node import (
     scripted,
     well_behaved,
 )
+from tests.support.thread_shortage import no_new_threads
 
 import raftq
 from raftq.client.calls import BATCH_KEYS
@@ -334,3 +335,15 @@ if pid:
 """
     assert await run_program(node, program) == "0\n"
     assert node.connections == 4
+
+
+@pytest.mark.asyncio
+async def test_client_is_unavailable_only_while_its_thread_cannot_start(node):
+    def use() -> int:
+        with raftq.Client(node.url, timeout=TIMEOUT_S) as client:
+            with no_new_threads(), pytest.raises(raftq.Unavailable, match="can't start new thread"):
+                client.put("q")
+            assert node.calls == []
+            return client.time()
+
+    assert await asyncio.to_thread(use) == 7

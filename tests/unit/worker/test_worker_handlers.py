@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S
+from tests.support.thread_shortage import refuse_thread
 
 from raftq import Context, Task
 from raftq.testing import ManualClock
@@ -31,10 +32,6 @@ async def result_of(handler, *, threads=None) -> object:
         return await wrap_handler(handler).start(threads, TASK, Context(TASK))
     finally:
         threads.stop()
-
-
-def refuse_thread(_thread):
-    raise RuntimeError("can't start new thread")
 
 
 class Object:
@@ -158,13 +155,11 @@ async def test_daemon_threads_queue_work_when_no_thread_can_start(
     monkeypatch,
 ):
     threads = DaemonThreads()
-    first = await threads.start(threading.get_ident)
     monkeypatch.setattr(threading.Thread, "start", refuse_thread)
+    first = await threads.start(threading.get_ident)
     seen = await asyncio.gather(*(threads.start(threading.get_ident) for _ in range(3)))
     assert set(seen) == {first}
     threads.stop()
-    with pytest.raises(RuntimeError, match="can't start"):
-        DaemonThreads().start(threading.get_ident)
 
 
 @pytest.mark.asyncio

@@ -49,7 +49,13 @@ async def wait_for_threads(timeout_s: float) -> bool:
 
 
 class DaemonThreads:
-    """Runs functions in threads for one event loop. The caller limits how many run at once."""
+    """Runs functions in threads for one event loop. The caller limits how many run at once.
+
+    The first thread starts at once, so that a later shortage of threads only delays calls.
+
+    Raises:
+        RuntimeError: the system cannot start the first thread.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -69,6 +75,8 @@ class DaemonThreads:
         # unnecessary wake-up of the loop.
         self._results: deque[_Result] = deque()
         self._is_delivery_scheduled = False
+        with self._lock:
+            self._wake()
         _pools.add(self)
 
     def start(
@@ -77,9 +85,6 @@ class DaemonThreads:
         """Run a function in a thread, and return a future for its result. The thread is named ``name`` meanwhile.
 
         The function runs in ``context``, by default in a copy of the caller's context.
-
-        Raises:
-            RuntimeError: the pool has no thread, and the system cannot start one.
         """
         future: asyncio.Future[Any] = self.loop.create_future()
         run_context = contextvars.copy_context() if context is None else context
