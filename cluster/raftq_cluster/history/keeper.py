@@ -13,6 +13,7 @@ from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
+from raftq_cluster.background import start_task
 from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history import eviction, store
@@ -166,7 +167,7 @@ class History:
             "expire": (partial(self.expire, peers), partial(asyncio.sleep, EXPIRY_INTERVAL_S)),
         }
         self._tasks = [
-            asyncio.create_task(self._repeat(name, *job), name=f"history {name}")
+            start_task(self._repeat(name, *job), name=f"history {name}")
             for name, job in jobs.items()
         ]
 

@@ -12,12 +12,12 @@ import sqlite3
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
+from raftq_cluster.background import thread_pool
 from raftq_cluster.history import eviction, unused_space
 from raftq_cluster.history.database import SqlGenerator, T
 
@@ -151,7 +151,7 @@ class _Session:
         self._connection: sqlite3.Connection | None = None
         # Closed only after the connection, because closing any descriptor releases all of a process's locks on a file.
         self._descriptor: int | None = None
-        self._thread = None if path is None else ThreadPoolExecutor(1, "history")
+        self._thread = None if path is None else thread_pool(1, "history")
 
     @property
     def is_open(self) -> bool:

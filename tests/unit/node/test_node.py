@@ -4,10 +4,14 @@ import asyncio
 import errno
 import json
 import socket
+import subprocess
+import sys
+import threading
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from tests.support.thread_shortage import no_new_threads
 
 from free_ports import free_ports
 from raftq.cli.certificates import CertificateAuthority
@@ -20,8 +24,11 @@ from raftq_cluster.backends.raft.storage.errors import LockedError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, Settings
+from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.servers.text.server import TextServer
+from raftq_cluster.service.pauses import PauseGuard
+from raftq_cluster.service.queue_gc import Collector
 
 ANY = Address("127.0.0.1", 0)
 
@@ -317,3 +324,63 @@ async def test_node_reports_an_expired_peer_certificate_as_critical(tmp_path):
         ("critical", "The certificate n1.pem has expired, so nodes refuse it when they reconnect"),
         ("warning", f"--peer-cert: peers refuse {cert}: certificate has expired"),
     ]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("owner", "name"), [(PauseGuard, "pause guard"), (Collector, "queue collector")]
+)
+async def test_node_stops_if_a_background_task_fails(owner, name, monkeypatch, caplog):
+    async def run(_self):
+        raise KeyError("a client's data")
+
+    monkeypatch.setattr(owner, "run", run)
+    with pytest.raises(NodeFailedError, match=f"task '{name}' has an internal error") as raised:
+        await Running().end()
+    assert "a client's data" not in str(raised.value)
+    assert "a client's data" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_node_needs_no_new_thread_for_blocking_calls():
+    running = Running()
+    await running.facts()
+    together = threading.Barrier(4, timeout=30)
+    with no_new_threads():
+        await asyncio.gather(*(asyncio.to_thread(together.wait) for _ in range(together.parties)))
+    running.stopping.set()
+    await running.end()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")
+def test_prepare_loop_starts_the_lookup_threads_of_uvloop():
+    """The pool of libuv starts once in each process, so this test needs a new one."""
+    pytest.importorskip("uvloop")
+    program = """
+import asyncio, os, uvloop
+from raftq_cluster.background import prepare_loop
+
+async def main():
+    await prepare_loop(print)
+    threads = set(os.listdir("/proc/self/task"))
+    await asyncio.get_running_loop().getaddrinfo("localhost", 80)
+    assert set(os.listdir("/proc/self/task")) == threads
+
+uvloop.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.asyncio
+async def test_node_that_cannot_start_its_threads_says_so():
+    with no_new_threads(), pytest.raises(StartError, match="limit on processes"):
+        await Running().end()
+
+
+@pytest.mark.asyncio
+async def test_sqlite_database_needs_no_new_thread(tmp_path):
+    database = SqliteDatabase(tmp_path / "history")
+    with no_new_threads():
+        await database.compact()
+        await database.close()
+    assert (tmp_path / "history").exists()

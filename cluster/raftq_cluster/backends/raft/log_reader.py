@@ -12,6 +12,7 @@ from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
+from raftq_cluster.background import start_task
 
 RETRY_S: Final = 0.1  # retry delay when the process has run out of file descriptors
 
@@ -38,7 +39,7 @@ class LogReader:
     def _request(self, index: int) -> None:
         self._wanted[index] = None
         if self._task is None:
-            self._task = asyncio.create_task(self._work(), name="raft log reader")
+            self._task = start_task(self._work(), name="raft log reader")
 
     async def close(self) -> None:
         """Wait for the running read. The engine must have stopped."""

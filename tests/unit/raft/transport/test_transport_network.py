@@ -10,11 +10,12 @@ import socket
 import pytest
 from tests.support.auth.peer_certificates import Authority
 from tests.support.slow_resolver import slow_resolver
+from tests.support.thread_shortage import no_new_threads
 from tests.support.virtual.peer_nodes import SECRET, Node, Owner
 from tests.support.virtual.raft_cluster import until
 
 from free_ports import free_ports
-from raftq_cluster.backends.raft.transport import inbound, network
+from raftq_cluster.backends.raft.transport import inbound, network, outbound
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import FrameSigner
 from raftq_cluster.backends.raft.transport.framing import frame_header
@@ -65,6 +66,28 @@ async def test_network_connects_after_a_slow_lookup(nodes, caplog):
         await until(lambda: "the DNS lookup of n2.test has not finished" in caplog.text)
         resolver.answer()
         await until(lambda: one.network.is_up("n2"))
+
+
+async def test_network_connects_after_a_shortage_of_threads(nodes, caplog):
+    one, other = await nodes("n1", insecure=True), await nodes("n2")
+    with slow_resolver() as resolver:
+        with no_new_threads():
+            one.network.set_peers({"n2": name_of(other)})
+            await until(lambda: "lookup of n2.test failed: can't start new thread" in caplog.text)
+        resolver.answered.set()
+        await until(lambda: one.network.is_up("n2"))
+
+
+async def test_network_connects_after_an_unexpected_error_of_one_attempt(nodes, monkeypatch):
+    one, other = await nodes("n1"), await nodes("n2")
+
+    async def fail_once(*_):
+        monkeypatch.undo()
+        raise RuntimeError("the transport is closed")
+
+    monkeypatch.setattr(outbound.Connector, "connect", fail_once)
+    one.know(other)
+    await until(lambda: one.network.is_up("n2"))
 
 
 async def test_ask_uses_one_slow_lookup_for_consecutive_requests(nodes):

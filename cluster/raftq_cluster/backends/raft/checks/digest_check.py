@@ -36,6 +36,7 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.values.loading import ValueLoader
+from raftq_cluster.background import start_task
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 
@@ -104,9 +105,7 @@ class DigestCheck:
             self._record_digest(self._me, index, "")
             return
         digest = machine.start_digest()
-        task = asyncio.create_task(
-            self._calculate(index, machine, digest), name="raft state digest"
-        )
+        task = start_task(self._calculate(index, machine, digest), name="raft state digest")
         self._running[index] = task
 
     def tick(self) -> None:

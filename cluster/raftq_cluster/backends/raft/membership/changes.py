@@ -29,6 +29,7 @@ from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.log_entries import Member, config_command
 from raftq_cluster.backends.raft.membership.peer_check import old_version_message
 from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
+from raftq_cluster.background import start_task
 from raftq_cluster.core.rules import FIRST
 
 _log: Final = logging.getLogger(__name__)
@@ -125,7 +126,7 @@ class MembershipChanges:
                 peer=self._member.peer,
                 data_dir_id=self._member.data_dir_id,
             )
-            self._address_update = asyncio.create_task(
+            self._address_update = start_task(
                 self._send_address_update(request), name="raft member address"
             )
 

@@ -32,6 +32,7 @@ from raftq_cluster.backends.raft.membership.peer_check import is_removed, remove
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Plan
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
+from raftq_cluster.background import start_task
 from raftq_cluster.codec.errors import CodecError
 
 # A node that has had no leader for this many seconds searches for its cluster. The search repeats at this interval.
@@ -99,7 +100,7 @@ class PeerDiscovery:
         if self._leaderless_s < LEADERLESS_S or self._task is not None:
             return
         self._leaderless_s = 0
-        self._task = asyncio.create_task(self._search(members, config_index), name="raft search")
+        self._task = start_task(self._search(members, config_index), name="raft search")
 
     async def _search(self, members: Members, config_index: int) -> None:
         """Ask each known address once, and learn from the responses. Stop the node if it has been removed."""
