@@ -112,7 +112,9 @@ class CertificateAuthority:
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise InvalidCaError(f"{key} is not an elliptic-curve key")
         if loaded.public_key() != self._certificate.public_key():
-            raise InvalidCaError(f"{key} is not the key of {cert}")
+            raise InvalidCaError(
+                f"{key} is not the key of {cert}; after a rotation, use the new CA's directory"
+            )
         if self._certificate.not_valid_after_utc <= self._now:
             raise InvalidCaError(f"{cert} has expired; create a new CA in another directory")
         self._key = loaded

@@ -245,8 +245,21 @@ def test_cert_dev_says_whether_it_has_created_a_ca(tmp_path):
     issued = f"issued n1.pem, client.pem in {tmp_path}, valid for 365 days"
     created, *rest = make(tmp_path, "n1").err.splitlines()
     assert created.startswith(f"created a new CA in {tmp_path}; no existing node or client trusts")
-    assert rest == [issued]
-    assert make(tmp_path, "n1").err.splitlines() == [issued]
+    assert rest[-1] == issued
+    assert make(tmp_path, "n1").err.splitlines() == rest
+
+
+def test_cert_dev_says_for_which_hosts_a_certificate_is_valid(tmp_path):
+    make(tmp_path, "n1=10.0.0.1")
+    assert make(tmp_path, "n1=q.example", "n2").err.splitlines()[:2] == [
+        "n1.pem is valid only for n1, localhost, 127.0.0.1, ::1, 10.0.0.1, q.example",
+        "n2.pem is valid only for n2, localhost, 127.0.0.1, ::1",
+    ]
+
+
+def test_cert_dev_renew_requires_names(tmp_path):
+    make(tmp_path, "n1", "n2")
+    assert "Name the nodes" in refusal(tmp_path, "--renew", "--out", str(tmp_path))
 
 
 @pytest.mark.parametrize("again", [(), ("n1",), ("n1=10.0.0.9",), ("--renew", "n1")])
