@@ -11,9 +11,8 @@ def reopen_log_files_soon() -> None:
     The signal may have interrupted a write to the log. ``threading.Thread`` is avoided, because its ``start`` waits for
     locks that the interrupted code may hold.
     """
-    with suppress(
-        RuntimeError
-    ):  # without a thread, the old files stay in use until the next signal
+    # Without a thread, the old files stay in use until the next signal.
+    with suppress(RuntimeError):
         start_new_thread(reopen_log_files, ())
 
 
