@@ -189,3 +189,22 @@ def test_log_for_a_dead_member_counts_as_room_for_new_tasks(run: Run) -> None:
     run.wait(2.0)
     assert log_bytes(leader) > BACKLOG_BYTES
     assert leader.running.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
+
+
+def test_member_that_knows_no_remaining_member_finds_the_cluster_with_join() -> None:
+    with simulation_environment():
+        run = Run(1).form()
+        cluster = run.cluster
+        n1, n2, n3 = run.nodes
+        n2.kill("killed")
+        run.wait(3.0)
+        cluster.run_as_operator(lambda: cluster.replace("n1"))
+        run.wait(30.0, lambda: n1.is_removed)
+        n3.kill("its disk has failed")
+        n3.is_damaged = True
+        n2.start()
+        run.wait(15.0)
+        assert (cluster.member_ids(), cluster.leader) == (["n2", "n3", "n4"], None)
+        cluster.help_stranded_members()
+        run.wait(15.0, lambda: n2.is_serving and n2.backend.status().ready)
+        assert n2.backend.status().ready
