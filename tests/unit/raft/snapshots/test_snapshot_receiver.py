@@ -135,21 +135,40 @@ async def test_receiver_acknowledges_stale_snapshot_without_transfer(disk):
 async def test_receiver_keeps_log_tail_if_log_has_snapshot_entry(disk):
     follower = Follower(disk)
     for number in range(4):
-        follower.add(f"{number}")
-    follower.commit = 1
+        follower.append(f"{number}")
     assert follower.give(RAW, 0, 100, index=3, snapshot_term=3) == SIZE
     assert follower.store.wal.memory.last_index == 4
 
 
-async def test_receiver_skips_install_overtaken_by_log(disk):
+async def test_receiver_replaces_log_whose_entry_has_another_term(disk):
     follower = Follower(disk)
-    follower.give(RAW, 0, SIZE)
-    follower.commit = 60  # while another thread reads it
-    before = follower.applier.machine
+    for number in range(4):
+        follower.append(f"{number}", term=2)
+    await follower.take_all(snapshot_of(3, IDS), index=3)
+    log = follower.store.wal.memory
+    assert (log.last_index, log.last_term, follower.ids()) == (3, 3, IDS)
+
+
+async def test_receiver_skips_install_overtaken_by_commit(disk):
+    follower = Follower(disk)
+    raw = snapshot_of(2, IDS)
+    follower.give(raw, 0, len(raw), index=2)
+    for id_ in "abc":  # while another thread reads the snapshot
+        follower.add(id_)
     await follower.rest()
-    assert follower.applier.machine is before
-    assert follower.give(RAW, SIZE - 1, SIZE) == SIZE
+    assert follower.ids() == ["a", "b", "c"]
+    assert follower.give(raw, len(raw) - 1, len(raw), index=2) == len(raw)
     assert follower.failures == []
+
+
+async def test_receiver_keeps_uncommitted_entries_that_overtake_install(disk):
+    follower = Follower(disk)
+    raw = snapshot_of(2, IDS)
+    follower.give(raw, 0, len(raw), index=2)
+    for id_ in "abc":  # while another thread reads the snapshot
+        follower.append(id_)
+    await follower.rest()
+    assert (follower.ids(), follower.store.wal.memory.last_index) == (IDS, 3)
 
 
 # --- leaders that change their minds -----------------------------------------------------------------
@@ -382,7 +401,7 @@ async def test_receiver_stops_node_on_io_error(disk, call):
 
 async def test_receiver_stops_node_on_failed_install(disk, caplog):
     follower = Follower(disk)
-    follower.install = lambda *_: 1 / 0
+    follower.applier.replace = lambda *_: 1 / 0
     await follower.take_all(RAW)
     assert "ZeroDivisionError" in follower.failures[0]
     assert "installing a snapshot has failed" in caplog.text
