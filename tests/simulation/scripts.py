@@ -23,7 +23,6 @@ from raftq_cluster.core.outcomes import Modified
 from tests.simulation.options import Options
 from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, simulation_environment
 from tests.support.virtual.engine_group import EngineGroup
-from tests.support.virtual.held_disk import LogEmptiedError
 from tests.support.virtual.raft_operations import put, take
 from tests.support.virtual.wal_node import WalNode
 
@@ -174,15 +173,13 @@ async def stale_snapshot_is_ignored() -> str:
     for name in ("a", "b", "c"):
         group.submit("n1", put(name))
         await group.settle()
-    disk = group["n1"].disk
-    last = group["n1"].disk.memory.last_index
-    try:
-        engine.install(2, disk.memory.term_at(2), Machine(), group.members)
-    except LogEmptiedError:
-        return "a snapshot of entry 2 has emptied the log"
-    finally:
-        group.stop()
-    return "" if disk.memory.last_index == last else "the log has changed"
+    node = group["n1"]
+    commands = node.commands
+    engine.install(2, node.disk.memory.term_at(2), Machine(), group.members)
+    group.stop()
+    if sorted(node.applier.machine.tasks) != ["a", "b", "c"]:
+        return "a snapshot of entry 2 has replaced a newer state"
+    return "" if node.commands == commands else "a snapshot of entry 2 has changed the log"
 
 
 async def snapshot_install_keeps_log_suffix() -> str:
@@ -199,13 +196,10 @@ async def snapshot_install_keeps_log_suffix() -> str:
     index = node.engine.core.commit_index + 1
     is_set_up = last > index and leader.disk.memory.last_index == last
     assert is_set_up, (last, index)
-    try:
-        node.engine.install(index, node.disk.memory.term_at(index), Machine(), group.members)
-    except LogEmptiedError:
-        return f"a snapshot of entry {index} has discarded the entries after it"
-    finally:
-        group.stop()
-    return "" if node.disk.memory.last_index == last else "the log has changed"
+    node.engine.install(index, node.disk.memory.term_at(index), Machine(), group.members)
+    group.stop()
+    is_kept = node.disk.memory.last_index == last
+    return "" if is_kept else f"a snapshot of entry {index} has discarded the entries after it"
 
 
 async def isolated_leader_serves_no_read() -> str:

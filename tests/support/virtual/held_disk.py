@@ -12,10 +12,6 @@ from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 
 
-class LogEmptiedError(AssertionError):
-    """The log was unexpectedly reset for a snapshot."""
-
-
 class Image(NamedTuple):
     """All that is on disk once a sync is complete."""
 
@@ -64,6 +60,7 @@ class HeldDisk:
     def power_cut(self) -> "HeldDisk":
         """The disk as a restarted node would find it."""
         after = HeldDisk(automatic=self.automatic)
+        assert self.memory.base_index == 0, "this disk stores no snapshot to restart from"
         rows, after.term, after.voted_for, _ = self._durable
         for term, command in rows:
             after.memory.append(term, command)
@@ -72,13 +69,16 @@ class HeldDisk:
         return after
 
     def commands(self) -> list[bytes]:
-        return [command for _, command in self.memory.entries(1, self.memory.last_index + 1)]
+        return [command for _, command in self._rows()]
+
+    def _rows(self) -> tuple[tuple[int, bytes], ...]:
+        return tuple(self.memory.entries(self.memory.first_index, self.memory.last_index + 1))
 
     # --- for the engine -----------------------------------------------------------------------
 
     @property
     def durable_index(self) -> int:
-        return bisect_right(self._written, self._durable.writes)
+        return self.memory.base_index + bisect_right(self._written, self._durable.writes)
 
     @property
     def vote_is_durable(self) -> bool:
@@ -92,7 +92,9 @@ class HeldDisk:
         del data_bytes, entries
 
     def reset_to(self, index: int, term: int) -> None:
-        raise LogEmptiedError(f"unexpected install of ({index}, {term})")
+        self.memory.reset(index, term)
+        self._written.clear()
+        self._note_write()
 
     def append(self, term: int, command: bytes) -> int:
         if self.append_error is not None:
@@ -103,7 +105,7 @@ class HeldDisk:
 
     def truncate_from(self, index: int) -> None:
         self.memory.truncate_from(index)
-        del self._written[index - 1 :]
+        del self._written[index - self.memory.first_index :]
         self._note_write()
 
     def set_vote(self, term: int, voted_for: str | None) -> None:
@@ -118,8 +120,7 @@ class HeldDisk:
         assert self._syncing is None, "one sync at a time"
         self.syncs_begun += 1
         self._is_dirty = False
-        rows = tuple(self.memory.entries(1, self.memory.last_index + 1))
-        self._syncing = Image(rows, self.term, self.voted_for, self._writes)
+        self._syncing = Image(self._rows(), self.term, self.voted_for, self._writes)
         self._done = done
         if self.automatic:
             asyncio.get_running_loop().call_soon(self.complete_sync)
