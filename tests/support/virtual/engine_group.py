@@ -52,6 +52,11 @@ class GroupNetwork:
         self._group = group
         self._me = me
         self._taken: list[tuple[str, bytes]] = []
+        self._refusals: deque[bool] = deque()  # for each of the next frames, whether it is refused
+
+    def refuse_frame(self, *, after: int = 0) -> None:
+        """Accept ``after`` frames and refuse the next one, as a full send buffer does."""
+        self._refusals.extend([False] * after + [True])
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         del addresses
@@ -64,7 +69,7 @@ class GroupNetwork:
         return peer in self._group.nodes and self._group.link(self._me, peer).is_up
 
     def send(self, peer: str, frame: bytes) -> bool:
-        if not self.is_up(peer):
+        if not self.is_up(peer) or (self._refusals and self._refusals.popleft()):
             return False
         self._taken.append((peer, frame))
         return True
@@ -114,6 +119,7 @@ class GroupNode:
         )
         # The fake network has only the methods that the engine calls.
         network: Any = GroupNetwork(group, node_id)
+        self.network: GroupNetwork = network
         self.engine = Engine(
             node_id,
             disk,

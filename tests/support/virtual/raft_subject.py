@@ -15,7 +15,7 @@ from typing import TypeVar
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.log_entries import NOOP, Member
+from raftq_cluster.backends.raft.log_entries import NOOP, Member, Origin, proposals_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,
@@ -24,7 +24,10 @@ from raftq_cluster.backends.raft.messages import (
     PreVoteReply,
     VoteReply,
 )
+from raftq_cluster.codec.entries import encode_entry, encode_segment
+from raftq_cluster.core.operations import Operation
 from tests.support.virtual.engine_group import EngineGroup, GroupNode
+from tests.support.virtual.raft_operations import RecordingSink
 
 Rows = tuple[tuple[int, bytes], ...]  # the term and the command of each entry
 M = TypeVar("M")
@@ -40,6 +43,12 @@ def members(voters: int, learners: int = 0) -> tuple[Member, ...]:
 
 def noops(*terms: int) -> Rows:
     return tuple((term, bytes((NOOP,))) for term in terms)
+
+
+def proposed(term: int, origin: Origin, *operations: Operation) -> Rows:
+    """Return one entry with one proposal."""
+    entry = encode_entry(1_000, 1, [encode_segment(operations)])
+    return ((term, proposals_command([origin], entry)),)
 
 
 def append(
@@ -75,6 +84,12 @@ class Subject:
         self.group.inject(peer, "n1", message)
         await self.group.settle()
 
+    async def submit(self, *operations: Operation) -> RecordingSink:
+        """Submit operations as a client of n1, and let n1 do all that follows from it."""
+        sink = self.group.submit("n1", *operations)
+        await self.group.settle()
+        return sink
+
     def sent(self, peer: str, kind: type[M]) -> list[M]:
         """Return the messages of one kind that n1 has sent to a peer since they last connected."""
         waiting: list[object] = [*self.group.waiting("n1", peer)]
@@ -101,6 +116,12 @@ class Subject:
         for peer in self.engine.consensus.voters[1:]:
             await self.give(peer, VoteReply(self.core.term))
         assert self.core.role == LEADER
+
+    async def serve(self) -> None:
+        """Win an election, and commit the no-op with the acknowledgement of n2."""
+        await self.lead()
+        await self.acknowledge("n2")
+        assert self.engine.is_serving
 
     async def acknowledge(self, *peers: str, index: int | None = None) -> None:
         """Let peers acknowledge the log up to ``index``, or all of it."""
