@@ -266,6 +266,13 @@ export function producerTests(port: number): void {
     assert.deepEqual(values.sort(), [1, 2, 3]);
   });
 
+  test("pages follows next, although each page but the last has more", async () => {
+    const [queue, more] = [newQueue(), [] as unknown[]];
+    await client.modify({ inserts: [1, 2, 3].map((value) => ({ queue, value, group: "a" })) });
+    for await (const page of client.pages("GET", "/v1/tasks", { queue, group: "a", limit: 2 })) more.push(page.more);
+    assert.deepEqual(more, [true, undefined]);
+  });
+
   test("claim and modify handle plain tasks", async () => {
     const queue = newQueue();
     await client.modify({ inserts: [{ queue, value: "hello" }] });
