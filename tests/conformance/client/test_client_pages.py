@@ -1,8 +1,10 @@
 """Listings that go on to the end of a queue, over every way to a cluster."""
 
+from datetime import UTC, datetime
+
 import pytest
 
-from raftq import Insert, TooLarge
+from raftq import Insert, InvalidRequest, TooLarge
 from raftq.client.async_client import calls_of
 
 
@@ -37,3 +39,37 @@ async def test_page_shrinks_when_values_exceed_response_limit(client, monkeypatc
     page = await client.page("/a", limit=9)
     assert len(page.tasks) == 2
     assert page.next
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [
+        {"group": "acme"},
+        {"err": "oom"},
+        {"error": "boom"},
+        {"origin": "/a"},
+        {"key_prefix": "order-"},
+        {"text": "NEEDLE"},
+    ],
+    ids=str,
+)
+@pytest.mark.asyncio
+async def test_page_selects_by_filter(client, filters):
+    await client.put("/a/err", "hay")
+    wanted = await client.put("/a", "needle", group="acme", key="order-1")
+    await client.dead_letter(wanted, "boom")
+    assert [task.id for task in (await client.page("/a/err", **filters)).tasks] == [wanted.id]
+
+
+@pytest.mark.asyncio
+async def test_page_takes_since_as_duration_or_datetime(client):
+    await client.put("/a")
+    assert len((await client.page("/a", since="1h")).tasks) == 1
+    assert (await client.page("/a", since=datetime(2999, 1, 1, tzinfo=UTC))).tasks == []
+
+
+@pytest.mark.parametrize("filters", [{"group": ""}, {"group": None}, {"err": ""}], ids=str)
+@pytest.mark.asyncio
+async def test_page_refuses_missing_filter_value(client, filters):
+    with pytest.raises(InvalidRequest):
+        await client.page("/a", **filters)
