@@ -12,7 +12,8 @@ from typing import Final
 from tests import tiers
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-ALWAYS: Final = "tests/unit/test_repository_conventions.py"
+# Nearly any change can break a convention, or make a generated page stale.
+ALWAYS: Final = ("tests/unit/test_reference_pages.py", "tests/unit/test_repository_conventions.py")
 # Pairs of a source prefix and a test path. A file uses the first matching pair whose test path exists. "{}" stands for
 # the name that follows the prefix, without ".py".
 TESTS_BY_PREFIX: Final = (
@@ -30,7 +31,6 @@ TESTS_BY_PREFIX: Final = (
     ("cluster/raftq_cluster/", "tests/unit/{}/"),
     ("cluster/raftq_cluster/", "tests/unit/test_{}.py"),
     ("cluster/raftq_cluster/", "tests/unit/node/"),
-    ("docs/reference/", "tests/unit/test_reference_pages.py"),
     ("scripts/lib/", "tests/unit/{}/"),
     ("scripts/lib/", "tests/unit/test_{}.py"),
     ("tests/", "tests/unit/{}/"),
@@ -40,7 +40,7 @@ TESTS_BY_PREFIX: Final = (
 
 def choose(changed: Iterable[str]) -> list[str]:
     """Return the test files and folders for paths relative to the checkout, sorted. A folder ends with a slash."""
-    chosen = {ALWAYS, *(tests for path in changed for tests in _tests_of(Path(path)))}
+    chosen = {*ALWAYS, *(tests for path in changed for tests in _tests_of(Path(path)))}
     return sorted(tests for tests in chosen if not tests.startswith(tuple(chosen - {tests})))
 
 
@@ -49,6 +49,10 @@ def _tests_of(path: Path) -> list[str]:
         return []
     if path.is_relative_to("tests/support"):
         return _importers_of(path)
+    if path.is_relative_to(
+        "client/raftq/wire"
+    ):  # the service's tests check rules for all documents
+        return ["tests/unit/wire/", "tests/unit/service/"]
     candidates = [
         tests.format(str(path).removeprefix(prefix).partition("/")[0].removesuffix(".py"))
         for prefix, tests in TESTS_BY_PREFIX

@@ -21,18 +21,30 @@ from changed_tests import ALWAYS, ROOT, TESTS_BY_PREFIX, choose, main
         ("tests/checkers/any.py", "tests/unit/checkers/"),
         ("tests/unit/raft/conftest.py", "tests/unit/raft/"),
         ("tests/unit/test_tiers.py", "tests/unit/test_tiers.py"),
-        ("tests/unit/test_deleted.py", ALWAYS),
-        ("cluster/raftq_cluster/core/DESIGN.md", ALWAYS),
-        ("README.md", ALWAYS),
     ],
 )
 def test_choose_finds_tests_of_file(changed: str, tests: str) -> None:
-    assert set(choose([changed])) == {ALWAYS, tests}
+    assert set(choose([changed])) == {*ALWAYS, tests}
+
+
+@pytest.mark.parametrize(
+    "changed", ["tests/unit/test_deleted.py", "cluster/raftq_cluster/core/DESIGN.md", "README.md"]
+)
+def test_choose_always_checks_generated_pages_and_conventions(changed: str) -> None:
+    assert choose([changed]) == [
+        "tests/unit/test_reference_pages.py",
+        "tests/unit/test_repository_conventions.py",
+    ]
+
+
+def test_choose_adds_tests_of_service_for_wire() -> None:
+    chosen = choose(["client/raftq/wire/documents.py"])
+    assert set(chosen) == {*ALWAYS, "tests/unit/wire/", "tests/unit/service/"}
 
 
 def test_choose_omits_file_within_chosen_folder() -> None:
     changed = ["tests/unit/core/test_events.py", "cluster/raftq_cluster/core/events.py"]
-    assert choose(changed) == ["tests/unit/core/", ALWAYS]
+    assert choose(changed) == ["tests/unit/core/", *ALWAYS]
 
 
 def test_choose_finds_importers_of_support_module() -> None:
@@ -50,5 +62,5 @@ def test_main_names_tests_that_need_more_than_python(monkeypatch, capsys) -> Non
     monkeypatch.setattr("sys.stdin", io.StringIO("client/raftq/adapters/any.py\n"))
     main()
     printed = capsys.readouterr()
-    assert printed.out.split() == [ALWAYS]
+    assert printed.out.split() == [*ALWAYS]
     assert printed.err.endswith("scripts/test --all tests/unit/adapters/\n")
