@@ -1,10 +1,14 @@
 """Terms, votes, pre-votes and leadership transfer."""
 
+import asyncio
+
 import pytest
+from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, FOLLOWER, LEADER
 from raftq_cluster.backends.raft.messages import (
+    AppendEntries,
     HigherTerm,
     PreVoteReply,
     PreVoteRequest,
@@ -12,6 +16,7 @@ from raftq_cluster.backends.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from raftq_cluster.core.outcomes import Modified
 
 pytestmark = pytest.mark.asyncio
 
@@ -110,3 +115,238 @@ async def test_leadership_transfer_waits_until_transferee_has_whole_log(subject)
     assert n1.sent("n2", TimeoutNow) == []
     await n1.acknowledge("n2")
     assert n1.sent("n2", TimeoutNow) == [TimeoutNow(n1.core.term)]
+
+
+async def test_leadership_transfer_has_no_pause(three):
+    told = three.submit("n1", put("a"))
+    three["n1"].engine.transfer.begin("n2")
+    await three.settle()
+    await three.pass_s(0.1)
+    assert three.leader.id == "n2"
+    later = three.submit("n1", put("b"))
+    await three.pass_s(0.2)
+    assert isinstance(told.outcomes[0], Modified)
+    assert isinstance(later.outcomes[0], Modified)
+
+
+async def test_best_transferee_excludes_lagging_node(three):
+    three["n3"].auto_sync = False
+    three["n1"].ineligible = {"n2"}
+    for number in range(4):
+        three.submit("n1", put(f"{number}"))
+        await three.pass_s(0.2)
+    consensus = three["n1"].engine.consensus
+    assert consensus.is_recently_active("n3")
+    assert consensus.best_transferee() == "n3"
+    assert [consensus.best_transferee(max_lag) for max_lag in (4, 3)] == ["n3", "n2"]
+    await three.kill("n2")
+    await three.pass_s(0.1)
+    assert [consensus.best_transferee(max_lag) for max_lag in (4, 3)] == ["n3", ""]
+
+
+async def test_leadership_transfer_to_unreachable_node_is_aborted(three):
+    three.hold("n1", "n2")
+    three["n1"].engine.transfer.begin("n2")
+    told = three.submit("n1", put("a"))
+    await three.settle()
+    assert told.calls == []
+    await three.pass_s(1.5)
+    assert three["n1"].role == LEADER
+    assert isinstance(told.outcomes[0], Modified)
+
+
+async def test_timeout_now_is_accepted_only_from_leader(three):
+    term = three["n2"].engine.core.term
+    three.inject("n3", "n2", TimeoutNow(term))
+    await three.pass_s(0.2)
+    assert three.leader.id == "n1"
+    assert three["n2"].engine.core.term == term
+
+
+async def test_drain_transfers_leadership_first(three):
+    drained = asyncio.ensure_future(three["n1"].engine.drain(5.0))
+    await three.settle()
+    await three.pass_s(0.3)
+    assert await drained
+    assert three.leader.id != "n1"
+
+
+@pytest.mark.parametrize("ineligible", ["n2", "n3"])
+async def test_drain_skips_ineligible_transferee(three, ineligible):
+    three["n1"].ineligible = {ineligible}
+    drained = asyncio.ensure_future(three["n1"].engine.drain(5.0))
+    await three.settle()
+    await three.pass_s(0.3)
+    assert await drained
+    assert three.leader.id == ({"n2", "n3"} - {ineligible}).pop()
+
+
+# --- elections in a whole group -------------------------------------------------------------------
+
+
+async def test_election_counts_each_voter_once(five):
+    five.isolate("n5")
+    node = five["n5"]
+    await five.until(lambda: not node.engine.consensus.is_leader_alive())
+    node.engine.core.elect_now()
+    await five.pass_s(0.05)  # it asks for pre-votes
+    five.inject("n1", "n5", PreVoteReply(node.engine.core.term + 1, node.engine.core.term, True))
+    five.inject("n2", "n5", PreVoteReply(node.engine.core.term + 1, node.engine.core.term, True))
+    await five.settle()
+    term = node.engine.core.term
+    assert node.role == CANDIDATE
+    for _ in range(5):
+        five.inject("n1", "n5", VoteReply(term))
+    await five.settle()
+    assert node.role != LEADER
+
+
+async def test_election_ignores_vote_of_non_member(three):
+    three.isolate("n3")
+    node = three["n3"]
+    term = node.engine.core.term
+    await three.pass_s(0.6)
+    three.inject("n1", "n3", PreVoteReply(term + 1, term, True))
+    await three.pass_s(0.1)
+    three.inject("n9", "n3", VoteReply(node.engine.core.term))
+    await three.settle()
+    assert node.role != LEADER
+
+
+async def test_rejoining_node_does_not_depose_healthy_leader(three):
+    term = three["n1"].engine.core.term
+    three.isolate("n3")
+    await three.pass_s(5.0)
+    three.heal()
+    await three.pass_s(2.0)
+    assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
+
+
+async def test_vote_request_is_ignored_while_leader_is_alive(three):
+    term = three["n2"].engine.core.term
+    three.inject("n3", "n2", VoteRequest(term + 7, 10**6, term + 6, False))
+    await three.settle()
+    assert three["n2"].engine.core.term == term
+
+
+async def test_leader_without_majority_steps_down_within_two_seconds(three):
+    three.isolate("n1")
+    await three.pass_s(2.0)
+    assert three["n1"].role != LEADER
+    assert not three["n1"].engine.is_serving
+
+
+async def test_election_starts_immediately_when_leader_disconnects(three):
+    await three.kill("n1")
+    began_s = three.seconds
+    await three.until(lambda: three.leader is not None and three.leader.engine.is_serving)
+    assert three.seconds - began_s <= 0.4
+
+
+async def until_one_leads(group, seconds):
+    """Let time pass in steps of a few milliseconds; fail if there is no leader by then."""
+    until_s = group.seconds + seconds
+    while group.leader is None or not group.leader.engine.is_serving:
+        assert group.seconds < until_s, f"no leader after {seconds} s"
+        await group.pass_s(0.005, step_s=0.005)
+
+
+@pytest.mark.parametrize("has_yielded", [False, True])
+async def test_election_retries_immediately_after_split_vote(three, has_yielded):
+    if has_yielded:  # otherwise n3 lets n2 go first
+        three["n3"].engine.consensus.elections._yielded_term = three["n3"].engine.core.term + 1
+    await three.kill("n1")
+    links = [three.hold("n2", "n3"), three.hold("n3", "n2")]
+    for node in three.nodes.values():
+        node.engine.core.set_election_timer(0.01)
+    await three.pass_s(0.015, step_s=0.015)
+    for _question_then_answer in range(2):
+        await three.deliver("n2", "n3", 1)
+        await three.deliver("n3", "n2", 1)
+    await three.settle()
+    assert [type(m) for m in three.waiting("n2", "n3")] == [VoteRequest]
+    assert [type(m) for m in three.waiting("n3", "n2")] == [VoteRequest] * has_yielded
+    for link in links:
+        link.is_held = False
+    await until_one_leads(three, 0.4)
+
+
+async def test_election_starts_on_up_to_date_node_after_stale_request(three):
+    three.hold("n1", "n3")
+    three.submit("n1", put("only n2 has it"))
+    await three.settle()
+    three.cut("n2", "n3"), three.connect("n2", "n3")
+    await three.kill("n1")
+    three["n2"].engine.core.set_election_timer(0.01)
+    three["n3"].engine.core.set_election_timer(0.06)
+    three.hold("n2", "n3")  # the request of n2 fails: n3 is busy
+    await three.pass_s(0.03, step_s=0.01)
+    three.link("n2", "n3").frames.clear()
+    three.link("n2", "n3").is_held = False
+    await until_one_leads(three, 0.3)
+    assert three.leader.id == "n2"
+
+
+async def test_pre_vote_is_retried_promptly_when_lost(three):
+    await three.kill("n1")
+    three.cut("n2", "n3")
+    await three.pass_s(0.15)
+    three.connect("n2", "n3")
+    await until_one_leads(three, 0.4)
+
+
+async def test_election_replaces_silent_leader_within_two_seconds(three):
+    three.hold("n1", "n2"), three.hold("n1", "n3")
+    await three.pass_s(2.0)
+    others = [three["n2"], three["n3"]]
+    assert any(node.role == LEADER for node in others)
+
+
+async def test_single_broken_link_causes_no_election(three):
+    term = three["n1"].engine.core.term
+    three.cut("n1", "n3")
+    await three.pass_s(3.0)
+    assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
+
+
+async def test_node_with_skewed_clock_does_not_campaign(three):
+    three["n2"].may_lead = False
+    await three.kill("n1")
+    await three.until(lambda: three.leader is not None)
+    assert three.leader.id == "n3"
+
+
+async def test_candidate_leads_only_after_its_vote_is_durable(three):
+    for node in three.nodes.values():
+        node.auto_sync = node.id == "n3"
+    await three.kill("n1")
+    three["n3"].engine.core.set_election_timer(1e6)
+    await three.pass_s(1.0)
+    assert three["n2"].role != LEADER
+    assert three["n3"].disk.voted_for != "n2"  # n2 has not asked for votes yet
+    three["n2"].auto_sync = True
+    await three.pass_s(1.0)
+    assert three["n2"].role == LEADER
+
+
+async def test_messages_that_a_dead_leader_has_left_in_its_sockets_do_not_delay_the_election(three):
+    """On a slow link, the kernel needs seconds to send the megabytes of a killed process."""
+    term = three["n1"].engine.core.term
+    await three.kill("n1")
+    for _ in range(8):
+        for follower in ("n2", "n3"):
+            three.inject("n1", follower, AppendEntries(term, 1, 0, 0, 0, 0, False, rows=()))
+            three[follower].engine.consensus.on_slow_frame("n1")
+        await three.pass_s(0.05)
+    assert {three["n2"].role, three["n3"].role} == {LEADER, "follower"}
+
+
+async def test_slow_follower_disk_does_not_depose_leader(three):
+    for id_ in ("n2", "n3"):
+        three[id_].auto_sync = False
+    three.submit("n1", put("a"))
+    await three.pass_s(3.0)
+    assert three["n1"].role == LEADER
+    for id_ in ("n2", "n3"):
+        three[id_].auto_sync = True
+    await three.settle()

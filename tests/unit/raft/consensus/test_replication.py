@@ -1,13 +1,18 @@
 """Log replication and commitment."""
 
 import pytest
+from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, noops
 
+from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
+    AppendEntries,
     AppendReject,
+    SnapshotChunk,
     VoteReply,
 )
+from raftq_cluster.core.outcomes import Modified
 
 pytestmark = pytest.mark.asyncio
 
@@ -72,3 +77,220 @@ async def test_leader_counts_itself_only_for_its_synced_entries(subject):
     assert n1.core.commit_index == 0
     n1.node.disk.complete_sync()
     assert n1.core.commit_index == 2
+
+
+# --- replication in a whole group -----------------------------------------------------------------
+
+
+async def test_commit_requires_majority_on_disk(three):
+    for node in three.nodes.values():
+        node.auto_sync = False
+    told = three.submit("n1", put("a"))
+    await three.settle()
+    assert told.calls == []
+    three["n1"].disk.complete_sync()
+    await three.pass_s(0.1)  # so that a round counts the commits
+    assert told.calls == []  # the leader's disk alone is no majority
+    three["n2"].disk.complete_sync()
+    await three.settle()
+    assert isinstance(told.outcomes[0], Modified)
+
+
+async def test_commit_requires_leaders_own_disk(three):
+    three["n1"].auto_sync = False
+    told = three.submit("n1", put("a"))
+    await three.settle()
+    assert told.calls == []
+    three["n1"].disk.complete_sync()
+    await three.settle()
+    assert isinstance(told.outcomes[0], Modified)
+
+
+async def test_commit_of_earlier_term_entry_requires_current_term_entry(three):
+    leader, follower = three["n1"], three["n2"]
+    three.isolate("n1")
+    told = three.submit("n1", put("a"))
+    for other in (follower, three["n3"]):
+        other.engine.core.set_election_timer(1e6)
+        other.auto_sync = False
+    await three.pass_s(2.0)  # it steps down
+    three.heal()
+    leader.engine.core.elect_now()
+    while leader.role != LEADER:
+        await three.pass_s(0.05)
+        if leader.role != LEADER and follower.disk.is_syncing:
+            follower.disk.complete_sync()  # its vote
+    index = leader.disk.memory.last_index - 1
+    three.inject("n2", "n1", AppendAck(leader.engine.core.term, 1, 0, index))
+    await three.settle()
+    # Another leader could yet replace the entry.
+    assert leader.engine.core.commit_index == index - 1
+    assert told.calls == []
+    follower.auto_sync = True
+    await three.settle()
+    assert isinstance(told.outcomes[0], Modified)
+
+
+async def test_follower_acknowledges_only_synced_entries(three):
+    follower = three["n2"]
+    follower.auto_sync = False
+    three.hold("n3", "n1")
+    first = three.submit("n1", put("a"))
+    await three.settle()  # n2 syncs the first entry; the second arrives meanwhile
+    second = three.submit("n1", *[put(f"{i}") for i in range(256)])
+    await three.settle()
+    follower.disk.complete_sync()
+    await three.settle()
+    assert isinstance(first.outcomes[0], Modified)
+    assert second.calls == []
+    follower.disk.complete_sync()
+    await three.settle()
+    assert isinstance(second.outcomes[0], Modified)
+
+
+async def test_late_heartbeat_truncates_nothing(three):
+    old = AppendEntries(1, 1, 0, 0, 1, 1, True, ())
+    told = [three.submit("n1", put(f"{i}")) for i in range(5)]
+    await three.settle()
+    before = three["n2"].commands
+    three.inject("n1", "n2", old)
+    await three.settle()
+    assert three["n2"].commands == before
+    assert all(isinstance(one.outcomes[0], Modified) for one in told)
+
+
+async def test_duplicate_append_truncates_nothing(three):
+    link = three.hold("n1", "n2")
+    three.submit("n1", put("a"))
+    await three.settle()
+    frames = list(link.frames)
+    link.is_held = False
+    await three.settle()
+    three.submit("n1", put("b"))
+    await three.settle()
+    before = three["n2"].commands
+    for frame in frames:
+        three["n2"].engine.on_frame("n1", frame)
+    await three.settle()
+    assert three["n2"].commands == before
+
+
+async def test_new_leader_overwrites_entries_of_deposed_leader(three):
+    three.isolate("n1")
+    lost = three.submit("n1", put("lost"))
+    await three.settle()
+    await three.until(lambda: three.leader.id != "n1" and three.leader.engine.is_serving)
+    kept = three.submit(three.leader.id, put("kept"))
+    await three.settle()
+    assert isinstance(kept.outcomes[0], Modified)
+    three.heal()
+    await three.pass_s(1.0)
+    assert len(three.digests()) == 1
+    # It was certainly not in the log any more, so it was sent again, and done.
+    assert isinstance(lost.outcomes[0], Modified)
+    assert three["n2"].applier.machine.usage()[0] == 2
+
+
+async def test_leader_does_not_resend_in_flight_entries(three):
+    link = three.hold("n1", "n2")
+    for number in range(20):
+        three.submit("n1", put(f"{number}"))
+        await three.settle()
+    sent = [row for message in three.waiting("n1", "n2") for row in getattr(message, "rows", ())]
+    assert len(sent) == len(set(sent)) == 20
+    link.is_held = False
+    await three.settle()
+
+
+async def test_leader_ignores_acknowledgement_of_older_term(five):
+    for follower in ("n2", "n3", "n4", "n5"):
+        five.hold("n1", follower)
+    told = five.submit("n1", put("a"))
+    await five.settle()
+    last = five["n1"].disk.memory.last_index
+    term = five["n1"].engine.core.term
+    for follower in ("n2", "n3", "n4", "n5"):
+        five.inject(follower, "n1", AppendAck(term - 1, 1, 0, last))
+    await five.settle()
+    assert told.calls == []
+
+
+async def test_follower_truncates_only_after_term_is_durable(three):
+    leader, node = three["n1"], three["n3"]
+    three.isolate("n2")
+    three.hold("n3", "n1")  # what n1 proposes now is on the disk of n3 and not committed
+    three.submit("n1", put("a"))
+    await three.settle()
+    term, last = node.engine.core.term, node.disk.memory.last_index
+    told = node.engine.consensus.durable_position()
+    assert told == (term, last)
+    node.auto_sync = False
+    await three.kill("n1")
+    cut = AppendEntries(term + 1, 1, 0, 0, last - 1, term, True, ((term + 1, b"\x01"),))
+    three.inject("n2", "n3", cut)
+    await three.turn()
+    assert (node.engine.core.term, node.disk.memory.last_term) == (term + 1, term)
+    node.disk.complete_sync()
+    three.inject("n2", "n3", cut)
+    await three.turn()
+    assert (node.disk.memory.last_index, node.disk.memory.last_term) == (last, term + 1)
+    assert node.disk.power_cut().term == term + 1
+    assert leader.failures == node.failures == []
+
+
+async def test_leader_keeps_sending_after_inbound_connection_breaks(three):
+    three["n1"].engine.on_down("n2")  # the outbound connection survives, so there is no ``on_up``
+    told = three.submit("n2", put("a"))
+    await three.settle()
+    await three.pass_s(0.3)
+    assert isinstance(told.outcomes[0], Modified)
+    assert len(three.digests()) == 1
+
+
+async def test_snapshot_chunk_commits_nothing(three):
+    """One chunk of a later term made a deposed leader apply what only it had."""
+    three.isolate("n1")
+    lost = three.submit("n1", put("lost"))
+    await three.settle()
+    before = three["n1"].applier.index
+    term = three["n1"].engine.core.term + 1
+    three.inject("n2", "n1", AppendEntries(term, 1, 0, 0, 0, 0, True, ()))
+    three.inject("n2", "n1", SnapshotChunk(term, 100, term, 1_000, 0, b"x"))
+    await three.settle()
+    assert three["n1"].applier.index == before
+    assert lost.calls == []
+
+
+async def test_heartbeat_of_later_term_commits_no_unverified_entry(three):
+    three.isolate("n1")
+    lost = three.submit("n1", put("lost"))
+    await three.settle()
+    before = three["n1"].applier.index
+    term = three["n1"].engine.core.term + 1
+    three.inject("n2", "n1", AppendEntries(term, 1, 0, 10**6, 1, 1, True, ()))
+    await three.settle()
+    assert three["n1"].applier.index == before
+    assert lost.calls == []
+
+
+async def test_leader_syncing_first_commits_on_acknowledgement(three):
+    leader = three["n1"].engine
+    before = leader.core.commit_index
+    three["n2"].auto_sync = three["n3"].auto_sync = False
+    told = three.submit("n1", put("a"))
+    await three.settle()
+    assert leader.consensus.needs_peer_acks
+    assert leader.core.commit_index == before
+    three["n2"].auto_sync = True
+    await three.settle()
+    assert [type(outcome) for outcome in told.outcomes] == [Modified]
+
+
+async def test_leader_syncing_last_commits_on_own_sync(three):
+    three["n1"].auto_sync = False
+    told = three.submit("n1", put("a"))
+    await three.settle()
+    assert told.calls == []
+    three["n1"].disk.complete_sync()
+    await three.turn()
+    assert [type(outcome) for outcome in told.outcomes] == [Modified]
