@@ -95,6 +95,16 @@ class Subject:
         waiting: list[object] = [*self.group.waiting("n1", peer)]
         return [message for message in waiting if isinstance(message, kind)]
 
+    async def restart(self) -> None:
+        """Cut the power of n1, and start it again."""
+        self.group.add("n1", await self.group.kill("n1"))
+        await self.group.settle()
+
+    async def sync(self) -> None:
+        """Complete the running sync of a node whose ``auto_sync`` is off."""
+        self.node.disk.complete_sync()
+        await self.group.settle()
+
     async def follow(self, *terms: int) -> None:
         """Take uncommitted entries of these terms from the leader n2, and then lose that leader."""
         await self.give("n2", append(terms[-1], rows=noops(*terms)))

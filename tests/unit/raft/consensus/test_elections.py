@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 from tests.support.virtual.raft_operations import put
-from tests.support.virtual.raft_subject import append, members
+from tests.support.virtual.raft_subject import append, members, noops
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, FOLLOWER, LEADER
+from raftq_cluster.backends.raft.log_entries import config_command
 from raftq_cluster.backends.raft.messages import (
     AppendEntries,
     HigherTerm,
@@ -16,6 +17,7 @@ from raftq_cluster.backends.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified
 
 pytestmark = pytest.mark.asyncio
@@ -27,15 +29,55 @@ pytestmark = pytest.mark.asyncio
 async def test_append_of_older_term_is_answered_with_current_term(subject):
     n1 = subject()
     await n1.follow(1, 3)
-    await n1.give("n3", append(2, after=(2, 3)))
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
     assert n1.sent("n3", HigherTerm) == [HigherTerm(3)]
+    assert (n1.node.disk.memory.last_term, n1.core.commit_index) == (3, 0)
+    await n1.give("n3", append(4, after=(2, 3), commit=2))
+    assert n1.core.commit_index == 2
 
 
 async def test_leader_steps_down_on_higher_term(subject):
     n1 = subject()
     await n1.lead()
+    await n1.give("n2", HigherTerm(1))
+    await n1.give("n9", HigherTerm(7))  # not a member
+    assert (n1.core.role, n1.core.term) == (LEADER, 1)
     await n1.give("n2", HigherTerm(7))
-    assert (n1.core.role, n1.core.term) == (FOLLOWER, 7)
+    assert (n1.core.role, n1.core.term, n1.core.leader) == (FOLLOWER, 7, "")
+    assert (n1.node.disk.term, n1.node.disk.voted_for) == (7, None)
+
+
+async def test_leader_follows_append_of_higher_term(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.give("n2", append(2))
+    assert (n1.core.role, n1.core.term, n1.core.leader) == (FOLLOWER, 2, "n2")
+    await n1.acknowledge("n2", "n3")
+    assert n1.core.commit_index == 0
+
+
+async def test_leader_stops_on_append_of_its_own_term(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.give("n2", append(n1.core.term))
+    assert "n2 is also the leader of term 1" in n1.node.failures.pop()
+
+
+async def test_candidate_follows_leader_of_its_term_and_keeps_its_vote(subject):
+    n1 = subject()
+    await n1.campaign()
+    await n1.give("n2", append(1))
+    await n1.give("n3", VoteReply(1))
+    assert (n1.core.role, n1.core.leader, n1.node.disk.voted_for) == (FOLLOWER, "n2", "n1")
+
+
+@pytest.mark.parametrize(("term", "stored"), [(1, (2, "n1")), (2, (2, "n1")), (3, (3, None))])
+async def test_step_down_releases_vote_only_in_later_term(subject, term, stored):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.campaign()
+    n1.core.step_down(term)
+    assert (n1.node.disk.term, n1.node.disk.voted_for) == stored
 
 
 async def test_pre_vote_refusal_teaches_higher_term(subject):
@@ -69,13 +111,6 @@ async def test_vote_request_names_last_entry_of_candidate(subject):
     assert n1.sent("n3", VoteRequest) == [VoteRequest(3, 3, 2, False)]
 
 
-async def test_vote_request_of_older_term_takes_no_vote(subject):
-    n1 = subject()
-    await n1.follow(1, 3)
-    await n1.give("n3", VoteRequest(2, 9, 3, False))
-    assert n1.node.disk.voted_for is None
-
-
 @pytest.mark.parametrize(("voters", "learners"), [(4, 0), (4, 2)])
 async def test_election_requires_more_than_half_of_the_voters(subject, voters, learners):
     n1 = subject(voters, learners)
@@ -85,6 +120,95 @@ async def test_election_requires_more_than_half_of_the_voters(subject, voters, l
     assert n1.core.role == CANDIDATE
     await n1.give("n3", VoteReply(n1.core.term))
     assert n1.core.role == LEADER
+
+
+async def test_vote_request_of_older_term_takes_no_vote(subject):
+    n1 = subject()
+    await n1.follow(1, 3)
+    await n1.give("n3", VoteRequest(2, 9, 3, False))
+    assert n1.node.disk.voted_for is None
+    await n1.give("n3", VoteRequest(3, 9, 3, False))
+    assert n1.node.disk.voted_for == "n3"
+
+
+@pytest.mark.parametrize(("last_term", "is_granted"), [(1, False), (2, True)])
+async def test_vote_compares_with_snapshot_if_log_is_empty(subject, last_term, is_granted):
+    n1 = subject()
+    await n1.follow(2)
+    n1.engine.install(5, 2, Machine(), n1.group.members)
+    await n1.give("n3", VoteRequest(3, 4, 2, False))
+    await n1.give("n3", VoteRequest(4, 5, last_term, False))
+    assert n1.sent("n3", VoteReply) == [VoteReply(4)] * is_granted
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_vote_is_granted_once_in_a_term(subject, is_restarted):
+    n1 = subject()
+    await n1.give("n2", VoteRequest(1, 0, 0, False))
+    assert n1.sent("n2", VoteReply) == [VoteReply(1)]
+    if is_restarted:
+        await n1.restart()
+    await n1.give("n3", VoteRequest(1, 0, 0, False))
+    assert n1.sent("n3", VoteReply) == []
+    await n1.give("n3", VoteRequest(2, 0, 0, False))
+    assert n1.sent("n3", VoteReply) == [VoteReply(2)]
+
+
+async def test_candidate_votes_for_no_rival_of_its_term(subject):
+    n1 = subject()
+    await n1.campaign()
+    await n1.give("n2", VoteRequest(1, 0, 0, False))
+    assert n1.sent("n2", VoteReply) == []
+    await n1.give("n2", VoteRequest(2, 0, 0, False))
+    assert n1.sent("n2", VoteReply) == [VoteReply(2)]
+
+
+async def test_vote_is_sent_only_when_it_is_durable(subject):
+    n1 = subject()
+    n1.node.auto_sync = False
+    await n1.give("n2", VoteRequest(1, 0, 0, False))
+    assert n1.sent("n2", VoteReply) == []
+    await n1.sync()
+    assert n1.sent("n2", VoteReply) == [VoteReply(1)]
+
+
+async def test_vote_of_term_that_ends_before_its_sync_is_not_sent(subject):
+    n1 = subject()
+    n1.node.auto_sync = False
+    await n1.give("n2", VoteRequest(1, 0, 0, False))
+    await n1.give("n3", VoteRequest(2, 0, 0, False))
+    await n1.sync()
+    assert n1.sent("n3", VoteReply) == []
+    await n1.sync()
+    assert (n1.sent("n2", VoteReply), n1.sent("n3", VoteReply)) == ([], [VoteReply(2)])
+
+
+async def test_vote_request_is_sent_only_when_own_vote_is_durable(subject):
+    n1 = subject()
+    n1.node.auto_sync = False
+    await n1.campaign()
+    assert n1.sent("n2", VoteRequest) == []
+    await n1.sync()
+    assert n1.sent("n2", VoteRequest) == [VoteRequest(1, 0, 0, False)]
+
+
+async def test_election_counts_neither_repeated_nor_earlier_votes(subject):
+    n1 = subject(4)
+    await n1.campaign()
+    await n1.give("n2", VoteReply(1))
+    await n1.group.pass_s(0.1)
+    await n1.campaign()
+    for peer, term in ("n2", 1), ("n4", 3), ("n3", 2), ("n3", 2), ("n1", 2):
+        await n1.give(peer, VoteReply(term))
+    assert n1.core.role == CANDIDATE
+    await n1.give("n2", VoteReply(2))
+    assert n1.core.role == LEADER
+
+
+async def test_election_is_won_without_learners(subject):
+    n1 = subject(2, 3)
+    await n1.lead()
+    assert n1.sent("n3", VoteRequest) == n1.sent("n3", PreVoteRequest) == []
 
 
 async def test_learner_votes_but_does_not_campaign(subject):
@@ -97,11 +221,72 @@ async def test_learner_votes_but_does_not_campaign(subject):
     assert n1.sent("n2", VoteReply) == [VoteReply(1)]
 
 
+async def test_vote_is_refused_while_leader_is_alive_unless_forced(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1)))
+    await n1.give("n3", VoteRequest(2, 1, 1, False))
+    assert n1.core.term == 1
+    await n1.give("n3", VoteRequest(2, 0, 0, True))  # the election restriction still applies
+    assert n1.sent("n3", VoteReply) == []
+    await n1.give("n3", VoteRequest(3, 1, 1, True))
+    assert n1.sent("n3", VoteReply) == [VoteReply(3)]
+
+
+async def test_leader_steps_down_without_replies_of_more_than_half_of_the_voters(subject):
+    n1 = subject(4, 2)
+    await n1.lead()
+    for peers, role in (("n2", "n3"), LEADER), (("n2", "n5", "n6"), FOLLOWER):
+        for _ in range(5):
+            await n1.group.pass_s(0.3)
+            await n1.echo_round(*peers)
+        assert n1.core.role == role
+
+
+# --- pre-vote (thesis, 9.6) -----------------------------------------------------------------------
+
+
 async def test_pre_vote_is_refused_while_leader_is_alive(subject):
     n1 = subject()
     await n1.give("n2", append(1))
     await n1.give("n3", PreVoteRequest(2, 9, 1))
-    assert n1.sent("n3", PreVoteReply) == [PreVoteReply(2, 1, False)]
+    await n1.group.pass_s(n1.core.min_election_s + 0.01)
+    await n1.give("n3", PreVoteRequest(2, 9, 1))
+    assert n1.sent("n3", PreVoteReply) == [PreVoteReply(2, 1, False), PreVoteReply(2, 1, True)]
+
+
+async def test_pre_vote_is_granted_only_for_later_term_and_changes_nothing(subject):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.give("n3", PreVoteRequest(1, 1, 1))
+    await n1.give("n3", PreVoteRequest(2, 1, 1))
+    assert n1.sent("n3", PreVoteReply) == [PreVoteReply(1, 1, False), PreVoteReply(2, 1, True)]
+    assert (n1.node.disk.term, n1.node.disk.voted_for) == (1, None)
+
+
+async def test_pre_vote_requires_more_than_half_of_the_voters(subject):
+    n1 = subject(4, 1)
+    await n1.follow(1, 2, 2)
+    n1.core.elect_now()
+    await n1.group.settle()
+    assert n1.sent("n3", PreVoteRequest) == [PreVoteRequest(3, 3, 2)]
+    for peer in "n2", "n2", "n5":
+        await n1.give(peer, PreVoteReply(3, 2, True))
+    await n1.give("n4", PreVoteReply(3, 2, False))
+    await n1.give("n4", PreVoteReply(2, 1, True))  # the reply to an earlier request
+    assert (n1.core.role, n1.core.term) == (FOLLOWER, 2)
+    await n1.give("n3", PreVoteReply(3, 2, True))
+    assert (n1.core.role, n1.core.term) == (CANDIDATE, 3)
+
+
+async def test_pre_vote_reply_is_ignored_once_leader_is_back(subject):
+    n1 = subject()
+    await n1.follow(1)
+    n1.core.elect_now()
+    await n1.group.settle()
+    await n1.give("n2", append(1))
+    await n1.give("n3", PreVoteReply(2, 1, True))
+    await n1.give("n3", PreVoteReply(2, 7, False))
+    assert (n1.core.term, n1.core.leader) == (1, "n2")
 
 
 # --- leadership transfer (thesis, 3.10) --------------------------------------------------------
@@ -115,6 +300,36 @@ async def test_leadership_transfer_waits_until_transferee_has_whole_log(subject)
     assert n1.sent("n2", TimeoutNow) == []
     await n1.acknowledge("n2")
     assert n1.sent("n2", TimeoutNow) == [TimeoutNow(n1.core.term)]
+
+
+async def test_timeout_now_forces_election_only_in_term_of_its_leader(subject):
+    n1 = subject()
+    await n1.give("n2", append(2))
+    for peer, term in ("n2", 1), ("n2", 3), ("n3", 2):
+        await n1.give(peer, TimeoutNow(term))
+    assert n1.core.role == FOLLOWER
+    await n1.give("n2", TimeoutNow(2))
+    assert n1.sent("n3", VoteRequest) == [VoteRequest(3, 0, 0, True)]
+
+
+async def test_timeout_now_does_not_make_learner_campaign(subject):
+    first, *others = members(3)
+    n1 = subject(listed=(first._replace(voter=False), *others))
+    await n1.give("n2", append(1))
+    await n1.give("n2", TimeoutNow(1))
+    assert n1.core.role == FOLLOWER
+    await n1.give("n2", append(1, rows=((1, config_command(members(3))),)))
+    await n1.give("n2", TimeoutNow(1))
+    assert n1.core.role == CANDIDATE
+
+
+async def test_best_transferee_is_never_a_learner(subject):
+    n1 = subject(2, 1)
+    await n1.lead()
+    await n1.acknowledge("n3")
+    assert n1.engine.transfer.begin_to_best(max_lag=0) == ""
+    await n1.acknowledge("n2")
+    assert n1.engine.transfer.begin_to_best(max_lag=0) == "n2"
 
 
 async def test_leadership_transfer_has_no_pause(three):

@@ -4,9 +4,14 @@ import asyncio
 
 import pytest
 from tests.support.virtual.raft_operations import put
+from tests.support.virtual.raft_subject import append, noops
 
 from raftq_cluster.backends.raft.consensus.read_index import RETRY_S, ReadIndex
+from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.messages import (
+    AppendAck,
+    AppendEntries,
+    AppendReject,
     HeartbeatAck,
     HigherTerm,
     ReadIndexReply,
@@ -52,14 +57,8 @@ async def test_read_is_not_confirmed_by_earlier_round_or_slow_frame(subject):
     n1.engine.consensus.on_slow_frame("n2")
     await n1.give("n2", HeartbeatAck(n1.core.term, 1))
     assert (first.done(), second.done()) == (True, False)
-
-
-async def test_only_single_voter_reads_without_round(subject):
-    n1 = subject()
-    await n1.lead()
-    await n1.acknowledge("n2")
-    assert n1.engine.is_serving
-    assert not n1.engine.can_read_locally
+    await n1.echo_round("n2")
+    assert second.done()
 
 
 async def test_read_round_ends_with_its_leadership(subject):
@@ -74,6 +73,118 @@ async def test_read_round_ends_with_its_leadership(subject):
     n1.engine.confirm()
     await n1.echo_round("n2")
     assert n1.sent("n3", ReadIndexReply) == []
+    await n1.give("n3", ReadIndexRequest(2))
+    await n1.echo_round("n2")
+    assert n1.sent("n3", ReadIndexReply) == [ReadIndexReply(2, 2)]
+
+
+@pytest.mark.parametrize(("voters", "learners"), [(1, 0), (1, 2), (2, 0), (3, 0)])
+async def test_only_single_voter_reads_without_round(subject, voters, learners):
+    n1 = subject(voters, learners)
+    if voters > 1:
+        await n1.lead()
+    await n1.group.settle()
+    await n1.acknowledge("n2")
+    assert n1.engine.is_serving
+    assert n1.engine.can_read_locally == (voters == 1)
+
+
+async def test_first_read_of_a_term_waits_for_its_round(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.acknowledge("n2", "n3")
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    n1.engine.consensus.on_slow_frame("n2")
+    await n1.acknowledge("n3")  # the reply to an append that was sent before the read
+    assert not read.done()
+    assert [message.round for message in n1.sent("n2", AppendEntries)][-2:] == [0, 1]
+    await n1.give("n2", AppendReject(1, 1, 1, 1))  # even a rejection confirms the leadership
+    assert read.done()
+
+
+async def test_read_request_is_answered_with_commit_index_after_a_later_round(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.acknowledge("n2")
+    await n1.give("n3", ReadIndexRequest(7))
+    n1.group.submit("n1", put("a"))
+    await n1.group.settle()
+    await n1.acknowledge("n2")
+    await n1.give("n3", ReadIndexRequest(8))
+    assert n1.sent("n3", ReadIndexReply) == []
+    await n1.give("n2", HeartbeatAck(1, 1))
+    assert n1.sent("n3", ReadIndexReply) == [ReadIndexReply(7, 1)]
+    await n1.give("n2", AppendAck(1, 1, 2, 2))
+    assert n1.sent("n3", ReadIndexReply) == [ReadIndexReply(7, 1), ReadIndexReply(8, 2)]
+
+
+async def test_read_of_deposed_leader_asks_next_leader(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.acknowledge("n2")
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    await n1.give("n2", append(2, after=(1, 1), rows=noops(2), commit=2))
+    await n1.give("n3", HeartbeatAck(1, 1))
+    assert not read.done()
+    (request,) = n1.sent("n2", ReadIndexRequest)
+    await n1.give("n2", ReadIndexReply(request.number, 2))
+    assert read.done()
+
+
+async def test_read_of_follower_that_becomes_leader_waits_for_own_round(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    read = n1.engine.confirm()
+    await n1.follow(1)
+    await n1.lead()
+    await n1.acknowledge("n2")
+    assert not read.done()
+    await n1.echo_round("n2")
+    assert read.done()
+
+
+async def test_follower_read_waits_until_read_index_replaces_conflicting_entry(subject):
+    n1 = subject()
+    await n1.follow(1, 1)
+    await n1.give("n3", append(2, after=(1, 1), commit=2))
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    (request,) = n1.sent("n3", ReadIndexRequest)
+    await n1.give("n3", ReadIndexReply(request.number, 2))
+    assert not read.done()
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
+    assert read.done()
+
+
+async def test_follower_read_ignores_reply_to_request_before_restart(subject):
+    n1 = subject()
+    reads, numbers = [], []
+    for _ in range(2):
+        await n1.restart()
+        await n1.give("n2", append(1))
+        reads.append(n1.engine.confirm())
+        await n1.group.settle()
+        numbers += [request.number for request in n1.sent("n2", ReadIndexRequest)]
+    assert isinstance(reads[0].exception(), StoppedError)
+    for number in numbers[0], numbers[1] - 1, numbers[1] + 1:
+        await n1.give("n2", ReadIndexReply(number, 0))
+    assert not reads[1].done()
+    await n1.give("n2", ReadIndexReply(numbers[1], 0))
+    assert reads[1].done()
+
+
+async def test_follower_echoes_only_rounds_of_its_leader(subject):
+    n1 = subject()
+    await n1.give("n2", append(1)._replace(round=5))
+    await n1.give("n3", append(2)._replace(round=1))
+    await n1.give("n2", append(1)._replace(round=6))
+    n1.engine.consensus.on_slow_frame("n3")
+    await n1.group.settle()
+    assert n1.sent("n2", HeartbeatAck) == [HeartbeatAck(1, 5)]
+    assert n1.sent("n3", HeartbeatAck) == [HeartbeatAck(2, 1), HeartbeatAck(2, 0)]
+    assert n1.sent("n3", AppendAck) == [AppendAck(2, 1, 1, 0)]
 
 
 # --- a follower's requests ------------------------------------------------------------------------
@@ -136,13 +247,17 @@ async def test_read_on_any_node_sees_acknowledged_writes(three):
     told = three.submit("n2", put("a"))
     await three.settle()
     assert isinstance(told.outcomes[0], Modified)
-    read = three["n3"].engine.confirm()
-    await three.settle()
-    assert not read.done()  # it must not be served from the state of n3
+    node = three["n3"]
+    node.auto_sync = False  # so it can neither commit nor apply the write
+    read = node.engine.confirm()
+    task_counts = []
+    read.add_done_callback(lambda _: task_counts.append(node.applier.machine.usage()[0]))
     three.link("n1", "n3").is_held = False
     await three.pass_s(0.5)
-    assert read.done()
-    assert three["n3"].applier.machine.usage()[0] == 1
+    assert task_counts == []
+    node.auto_sync = True
+    await three.settle()
+    assert task_counts == [1]
 
 
 async def test_isolated_leader_serves_no_read(three):

@@ -1,20 +1,38 @@
 """Log replication and commitment."""
 
+from pathlib import Path
+from unittest.mock import Mock
+
 import pytest
 from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, noops
 
 from raftq_cluster.backends.raft.consensus.core_api import LEADER
+from raftq_cluster.backends.raft.log_entries import NOOP
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,
     AppendReject,
+    HeartbeatAck,
     SnapshotChunk,
     VoteReply,
+    VoteRequest,
 )
+from raftq_cluster.backends.raft.storage.errors import StorageFullError
+from raftq_cluster.backends.raft.transport.api import PeerError
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified
 
 pytestmark = pytest.mark.asyncio
+
+
+def terms_of(n1):
+    log = n1.node.disk.memory
+    return [log.term_at(index) for index in range(log.first_index, log.last_index + 1)]
+
+
+def acknowledged(n1, leader):
+    return [ack.match for ack in n1.sent(leader, AppendAck)]
 
 
 # --- the follower's log (paper, 5.3) ------------------------------------------------------------
@@ -26,13 +44,178 @@ async def test_append_is_rejected_if_previous_entry_has_another_term(subject):
     await n1.give("n3", append(4, after=(3, 3), rows=noops(4), commit=4))
     assert [reject.next for reject in n1.sent("n3", AppendReject)] == [2]
     assert (n1.node.disk.memory.last_index, n1.core.commit_index) == (3, 0)
+    assert n1.sent("n3", AppendAck) == []
+    await n1.give("n3", append(4, after=(1, 1), rows=noops(3, 3, 4), commit=4))
+    assert (terms_of(n1), n1.core.commit_index) == ([1, 3, 3, 4], 4)
 
 
-async def test_duplicate_append_keeps_later_uncommitted_entries(subject):
+async def test_append_is_rejected_if_previous_entry_is_missing(subject):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.give("n3", append(2, after=(2, 1), rows=noops(2), commit=3))
+    assert n1.sent("n3", AppendReject) == [AppendReject(2, 1, 0, 2)]
+    assert (terms_of(n1), n1.core.commit_index, acknowledged(n1, "n3")) == ([1], 0, [])
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(1, 2), commit=3))
+    assert (terms_of(n1), n1.core.commit_index, acknowledged(n1, "n3")) == ([1, 1, 2], 3, [1, 3])
+
+
+@pytest.mark.parametrize("prev_index", [1, 2])
+async def test_rejected_append_verifies_nothing(subject, prev_index):
+    """The leader has another entry 1, so an acknowledgement or a commit of it would be wrong."""
+    n1 = subject()
+    await n1.follow(1)
+    await n1.give("n3", append(2, after=(prev_index, 2), commit=2))
+    await n1.give("n3", append(2, commit=2))
+    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0], 0)
+
+
+async def test_duplicate_append_truncates_nothing(subject):
+    """The entries are not committed, so only the comparison of their terms protects them."""
+    n1 = subject()
+    await n1.give("n2", append(2, rows=noops(1, 1, 2, 2)))
+    for rows in (), noops(1), noops(1, 1, 2):
+        await n1.give("n2", append(2, rows=rows))
+        assert terms_of(n1) == [1, 1, 2, 2]
+    assert acknowledged(n1, "n2") == [4, 4, 4, 4]
+
+
+@pytest.mark.parametrize("commit", [0, 1])
+@pytest.mark.parametrize(
+    ("sent", "expected"),
+    [
+        ((1, 1), [1, 1, 2]),
+        ((1, 3), [1, 3]),
+        ((1, 1, 3), [1, 1, 3]),
+        ((1, 1, 1, 3), [1, 1, 1, 3]),
+        ((1, 1, 2, 3), [1, 1, 2, 3]),
+    ],
+)
+async def test_append_truncates_from_first_conflict_only(subject, commit, sent, expected):
+    n1 = subject()
+    await n1.give("n2", append(2, rows=noops(1, 1, 2), commit=commit))
+    await n1.give("n3", append(3))
+    await n1.give("n3", append(3, rows=noops(*sent)))
+    assert terms_of(n1) == expected
+    assert acknowledged(n1, "n3")[-1] == len(sent)
+
+
+async def test_append_that_repeats_durable_entries_does_not_rewrite_them(subject):
+    """They are acknowledged, and a power cut before the next sync could keep the truncation and lose the copy."""
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1, 1)))
+    n1.node.auto_sync = False
+    await n1.give("n2", append(1, rows=noops(1, 1, 1)))
+    assert (n1.node.disk.durable_index, n1.node.disk.memory.last_index) == (2, 3)
+
+
+async def test_conflicting_entry_is_neither_acknowledged_nor_committed_until_replaced(subject):
+    n1 = subject()
+    await n1.follow(1, 1)
+    n1.node.auto_sync = False
+    conflicting = append(2, rows=noops(2, 2), commit=2)
+    await n1.give("n3", conflicting)  # ignored, because term 2 is not on disk yet
+    await n1.sync()
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1, 1], [0], 0)
+    await n1.give("n3", conflicting)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([2, 2], [0], 0)
+    await n1.sync()
+    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0, 2], 2)
+
+
+async def test_follower_with_full_disk_neither_acknowledges_nor_commits(subject, monkeypatch):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.give("n3", append(2))
+    conflicting = append(2, rows=noops(2), commit=1)
+    reserve = Mock(side_effect=StorageFullError(Path("wal"), "no space left"))
+    with monkeypatch.context() as patch:
+        patch.setattr(n1.engine.consensus._log, "reserve", reserve)
+        await n1.give("n3", conflicting)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1], [0], 0)
+    assert n1.engine.consensus.lacks_disk_space
+    await n1.give("n3", conflicting)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([2], [0, 1], 1)
+
+
+async def test_follower_accepts_no_entry_while_may_append_is_false(subject, monkeypatch):
+    """That keeps a node with cleared value files out of every majority."""
+    n1 = subject()
+    with monkeypatch.context() as patch:
+        patch.setattr(n1.engine.consensus, "_may_append", lambda _size_bytes: False)
+        await n1.give("n2", append(1, rows=noops(1)))
+    assert (terms_of(n1), acknowledged(n1, "n2")) == ([], [])
+    await n1.give("n2", append(1, rows=noops(1)))
+    assert acknowledged(n1, "n2") == [1]
+
+
+async def test_follower_commits_no_further_than_leader(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=noops(1, 1, 1)))
-    await n1.give("n2", append(1, rows=noops(1)))
-    assert n1.node.disk.memory.last_index == 3
+    assert n1.core.commit_index == 0
+    await n1.give("n2", append(1, after=(3, 1), commit=2))
+    await n1.give("n3", append(2, after=(3, 1), commit=1))  # a new leader may know of fewer commits
+    assert n1.core.commit_index == 2
+
+
+@pytest.mark.parametrize("terms", [(2, 1), (1, 3), (0, 1)])
+async def test_append_with_impossible_terms_is_a_peer_error(subject, terms):
+    n1 = subject()
+    await n1.follow(1)
+    with pytest.raises(PeerError):
+        await n1.give("n3", append(2, after=(1, 1), rows=noops(*terms)))
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(1, 2)))
+    assert terms_of(n1) == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("after", "terms"), [((3, 3), ()), ((2, 2), (3,)), ((0, 0), (1, 2, 3, 3)), ((1, 1), (1,))]
+)
+async def test_follower_stops_if_leader_contradicts_committed_entry(subject, after, terms):
+    n1 = subject()
+    await n1.give("n2", append(2, rows=noops(1, 2, 2), commit=3))
+    await n1.give("n3", append(3, rows=noops(1, 2, 2, 3)))
+    assert n1.node.failures == []
+    await n1.give("n3", append(3, after=after, rows=noops(*terms)))
+    assert "which this node has committed" in n1.node.failures.pop()
+
+
+@pytest.mark.parametrize("after", [(4, 3), (5, 1), (5, 3)])
+async def test_follower_stops_if_leader_contradicts_snapshot(subject, after):
+    n1 = subject()
+    await n1.give("n2", append(3))
+    n1.engine.install(5, 2, Machine(), n1.group.members)
+    await n1.give("n2", append(3, after=(4, 2)))
+    await n1.give("n2", append(3, after=(2, 1), rows=noops(1, 2, 2, 3)))
+    assert (terms_of(n1), n1.node.failures) == ([3], [])
+    await n1.give("n2", append(3, after=after))
+    assert "which this node has committed" in n1.node.failures.pop()
+
+
+async def test_snapshot_verifies_no_entry_after_it(subject):
+    n1 = subject()
+    await n1.follow(1, 1, 1)
+    await n1.give("n3", append(2))
+    n1.engine.install(2, 1, Machine(), n1.group.members)
+    await n1.group.settle()
+    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0, 2], 2)
+
+
+async def test_durable_position_counts_only_what_no_leader_of_its_term_can_remove(subject):
+    """Peers take a later, lower position for a data directory that was restored from a backup."""
+    n1 = subject()
+    position = n1.engine.consensus.durable_position
+    await n1.follow(1, 1)
+    assert position() == (1, 2)
+    n1.node.auto_sync = False
+    await n1.give("n3", VoteRequest(2, 9, 1, False))
+    assert position() is None
+    await n1.sync()
+    assert position() == (2, 0)
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(2)))
+    assert position() == (2, 1)
+    await n1.sync()
+    assert position() == (2, 2)
+    assert n1.engine.consensus.last_position() == (2, 2)
 
 
 async def test_follower_acknowledges_and_commits_only_what_this_leader_has_matched(subject):
@@ -77,6 +260,121 @@ async def test_leader_counts_itself_only_for_its_synced_entries(subject):
     assert n1.core.commit_index == 0
     n1.node.disk.complete_sync()
     assert n1.core.commit_index == 2
+
+
+@pytest.mark.parametrize("voters", [2, 3, 4, 5, 6, 7])
+async def test_commit_index_is_highest_index_on_a_majority(subject, voters):
+    n1 = subject(voters)
+    await n1.lead()
+    n1.core.append(bytes((NOOP,)))
+    await n1.group.pass_s(0.05)
+    *others, last = [f"n{number + 2}" for number in range(voters // 2)]
+    await n1.acknowledge(*others, index=2)
+    assert n1.core.commit_index == 0
+    for index in 1, 2:
+        await n1.acknowledge(last, index=index)
+        assert n1.core.commit_index == index
+
+
+async def test_entry_of_earlier_term_commits_only_with_one_of_current_term(subject):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.lead()
+    await n1.acknowledge("n2", "n3", index=1)
+    assert n1.core.commit_index == 0
+    await n1.acknowledge("n2", index=2)
+    assert n1.core.commit_index == 2
+
+
+async def test_leader_forgets_matches_of_its_earlier_term(subject):
+    n1 = subject(4)
+    await n1.follow(1, 1)
+    await n1.lead()
+    await n1.acknowledge("n2", index=3)
+    await n1.give("n3", append(3))
+    await n1.give("n3", append(3, after=(1, 1), rows=noops(3)))
+    n1.group.cut("n1", "n3")
+    await n1.lead()  # its no-op is another entry 3
+    await n1.give("n2", AppendAck(2, 1, 0, 3))
+    await n1.acknowledge("n4")
+    assert n1.core.commit_index == 0
+    await n1.acknowledge("n2")
+    assert n1.core.commit_index == 3
+
+
+async def test_leader_counts_only_acknowledgements_as_matches(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.give("n2", HeartbeatAck(1, 0))
+    await n1.give("n2", AppendReject(1, 1, 0, 2))
+    n1.engine.consensus.replication.on_snapshot_delivered("n2", 1)
+    await n1.group.pass_s(0.1)
+    assert n1.core.commit_index == 0
+    await n1.acknowledge("n2")
+    assert n1.core.commit_index == 1
+
+
+async def test_leader_stops_on_acknowledgement_beyond_its_log(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.acknowledge("n2", index=1)
+    assert n1.node.failures == []
+    await n1.acknowledge("n2", index=2)
+    assert "n2 acknowledges entry 2" in n1.node.failures.pop()
+
+
+async def test_keeps_own_entry_is_false_once_another_leader_replaces_it(subject):
+    n1 = subject()
+    await n1.lead()
+    assert n1.engine.consensus.keeps_own_entry(1, 1)
+    await n1.give("n2", append(2))
+    assert n1.engine.consensus.keeps_own_entry(1, 1)
+    await n1.give("n2", append(2, rows=noops(2)))
+    assert not n1.engine.consensus.keeps_own_entry(1, 1)
+
+
+# --- what the leader sends (paper, 5.3; thesis, 10.2.1) -------------------------------------------
+
+
+async def test_leader_probes_from_rejected_index_once_for_each_epoch(subject):
+    n1 = subject()
+    await n1.follow(1, 1, 2)
+    await n1.lead()
+    await n1.acknowledge("n2")
+    for _ in range(2):
+        await n1.give("n3", AppendReject(3, 1, 0, 2))
+    assert [message for message in n1.sent("n3", AppendEntries) if message.rows] == [
+        AppendEntries(3, 1, 0, 0, 3, 2, True, noops(3)),
+        AppendEntries(3, 2, 0, 4, 1, 1, True, noops(1, 2, 3)),
+    ]
+
+
+async def test_progress_keeps_match_below_next_despite_late_replies(subject):
+    n1 = subject()
+    await n1.follow(1, 1)
+    await n1.lead()
+    progress = n1.engine.consensus.replication.of("n3")
+    await n1.acknowledge("n3", index=3)
+    await n1.acknowledge("n3", index=1)
+    await n1.give("n3", AppendReject(2, 1, 0, 1))
+    assert (progress.match, progress.next) == (3, 4)
+    await n1.give("n3", AppendReject(2, progress.epoch, 0, 9))
+    assert (progress.match, progress.next) == (3, 4)
+
+
+async def test_leader_sends_snapshot_and_no_log_position_to_follower_behind_its_log(subject):
+    n1 = subject()
+    await n1.follow(1)
+    n1.engine.install(5, 1, Machine(), n1.group.members)
+    await n1.lead()
+    assert n1.node.snapshots.wanted == []
+    await n1.give("n3", AppendReject(2, 1, 0, 5))
+    await n1.group.pass_s(0.15)
+    assert set(n1.node.snapshots.wanted) == {"n3"}
+    assert n1.sent("n3", AppendEntries)[-1] == AppendEntries(2, 2, 0, 0, 0, 0, True, ())
+    n1.engine.consensus.replication.on_snapshot_delivered("n3", 5)
+    await n1.group.pass_s(0.01)
+    assert n1.sent("n3", AppendEntries)[-1] == AppendEntries(2, 3, 0, 5, 5, 1, True, noops(2))
 
 
 # --- replication in a whole group -----------------------------------------------------------------
@@ -157,22 +455,6 @@ async def test_late_heartbeat_truncates_nothing(three):
     await three.settle()
     assert three["n2"].commands == before
     assert all(isinstance(one.outcomes[0], Modified) for one in told)
-
-
-async def test_duplicate_append_truncates_nothing(three):
-    link = three.hold("n1", "n2")
-    three.submit("n1", put("a"))
-    await three.settle()
-    frames = list(link.frames)
-    link.is_held = False
-    await three.settle()
-    three.submit("n1", put("b"))
-    await three.settle()
-    before = three["n2"].commands
-    for frame in frames:
-        three["n2"].engine.on_frame("n1", frame)
-    await three.settle()
-    assert three["n2"].commands == before
 
 
 async def test_new_leader_overwrites_entries_of_deposed_leader(three):
