@@ -122,3 +122,20 @@ async def test_snapshot_drops_lists_of_log_that_it_replaces(subject):
     await n1.give("n3", append(2))
     n1.engine.install(2, 2, Machine(), members(4))
     assert (n1.engine.config_index, n1.engine.members) == (2, members(4))
+
+
+async def test_candidate_counts_no_vote_from_before_snapshot_with_other_members(subject):
+    """A snapshot is loaded in a thread, so an election can begin before it is installed.
+
+    Three of six voters have removed n2 meanwhile. As three of five, they can elect a leader of the same term.
+    """
+    n1 = subject(6)
+    await n1.follow(1)
+    await n1.campaign()
+    await n1.give("n2", VoteReply(2))
+    remaining = tuple(member for member in members(6) if member.id != "n2")
+    n1.engine.install(5, 1, Machine(), remaining)
+    await n1.give("n3", VoteReply(2))
+    assert n1.core.role != LEADER
+    await n1.group.pass_s(0.1)
+    await n1.lead()

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.configuration import Configuration, find, majority_of
+from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE
 from raftq_cluster.backends.raft.consensus.elections import Elections
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.log_matching import check_append
@@ -262,6 +263,9 @@ class Consensus:
         self._verified_commit = max(self._verified_commit, index)
         self._verified = max(self._verified, index)
         self._is_ack_owed = True
+        if self.core.role == CANDIDATE:
+            # The snapshot may have changed the voters, and the core cannot take back the vote of one that is gone.
+            self.core.step_down(self.core.term)
 
     def send_round(self) -> None:
         """Send the pending messages.
