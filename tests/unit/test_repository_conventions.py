@@ -247,6 +247,30 @@ def test_docstrings_reference_only_existing_names() -> None:
     assert unknown == []
 
 
+def function_names(path: Path) -> Iterator[str]:
+    """Yield the names of a module's functions, and those of its methods as ``Class.method``."""
+    for node in ast.parse((ROOT / path).read_text("utf-8")).body:
+        prefix, parts = (
+            (f"{node.name}.", node.body) if isinstance(node, ast.ClassDef) else ("", [node])
+        )
+        for part in parts:
+            if isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
+                yield prefix + part.name
+
+
+def test_raft_rules_name_existing_functions_and_tests() -> None:
+    backend = Path("cluster/raftq_cluster/backends/raft")
+    section = (ROOT / backend / "DESIGN.md").read_text("utf-8").split("\n## ")[1]
+    rows = [line.split("|")[2:4] for line in section.splitlines() if line.startswith("|")][2:]
+    in_backend = [path for path in modules() if path.is_relative_to(backend)]
+    functions = {name for path in in_backend for name in function_names(path)}
+    test_modules = [path for path in modules() if path.name.startswith("test_")]
+    tests = {name for path in test_modules for _, name, _ in facts(path).functions}
+    assert 20 <= len(rows) <= 30
+    assert {function.strip(" `") for function, _ in rows} - functions == set()
+    assert {test.strip(" `") for _, test in rows} - tests == set()
+
+
 def test_class_docstrings_list_only_existing_arguments() -> None:
     assert [f"{path}: {name}" for path in modules() for name in facts(path).untaken] == []
 

@@ -54,7 +54,19 @@ class SnapshotTransfer(Protocol):
 
 
 class Progress:
-    """The leader's replication state for one follower."""
+    """The leader's replication state for one follower. Each leadership, and each new member, starts with a new one.
+
+    Invariants:
+
+    - ``0 <= match < next <= last_index + 1``, where ``last_index`` is that of the leader's log.
+    - The follower has the leader's entries up to ``match`` on disk. Only an ``AppendAck`` of the leader's term raises
+      ``match``, and nothing lowers it.
+    - ``next`` is a guess, and falls only in ``rewind``. A wrong guess costs a rejection, and cannot commit anything.
+    - The follower still followed this leader after the ReadIndex round ``round`` had begun. ``round`` never falls.
+    - In PROBE, at most one append with entries of the current ``epoch`` is unacknowledged.
+
+    Commits depend only on ``match``, and reads only on ``round``. The other fields decide what is sent, and when.
+    """
 
     __slots__ = (
         "awaited",
