@@ -69,11 +69,13 @@ class Node:
     async def serve(self):
         """Become the leader, and apply the no-op."""
         self.engine.start()
-        while not self.engine.is_serving:
+        for _ in range(100):
+            if self.engine.is_serving:
+                return self
             await self.turn()
             if self.disk.is_syncing and not self.disk.automatic:
                 self.disk.complete_sync()
-        return self
+        raise AssertionError(f"the engine does not serve: {self.failures}")
 
     async def turn(self):
         """Let the loop run what is due now, twice: a callback and what it scheduled."""

@@ -2,14 +2,18 @@
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from tests.support.state_machine.later_version import LATER, LATER_FORMATS
+from tests.support.virtual.engine_group import EngineGroup
 from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members, noops, proposed
 
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.engine import APPLY_S
 from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError, StoppedError
-from raftq_cluster.backends.raft.log_entries import NOOP, config_command, format_command
+from raftq_cluster.backends.raft.log_entries import config_command, format_command
 from raftq_cluster.backends.raft.messages import AppendAck, HigherTerm, VoteRequest
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.memory_log import Paged
@@ -116,6 +120,19 @@ async def test_apply_stops_engine_instead_of_skipping_unreadable_entry(subject):
     assert tasks(n1) == "a"
 
 
+@pytest.mark.parametrize("is_poison", [False, True])
+async def test_apply_reports_no_progress_after_failed_entry(subject, is_poison):
+    """The node would otherwise hash or snapshot a state that may be half changed."""
+    n1 = subject()
+    n1.node.applied = mock.Mock()
+    await n1.give("n2", append(1, rows=noops(1), commit=1))
+    n1.node.applier.machine.index = 99  # so that the state machine raises
+    rows = inserts(1, "a") if is_poison else ((1, b"\x07?"),)
+    await n1.give("n2", append(1, after=(1, 1), rows=rows, commit=2))
+    assert n1.node.failures.pop()
+    assert (n1.node.applied.call_count, n1.core.last_applied) == (1, 1)
+
+
 # --- the first moments of a term ----------------------------------------------------------------
 
 
@@ -165,6 +182,14 @@ async def test_is_restored_only_once_old_log_is_applied_or_overwritten(subject, 
     assert n1.engine.is_restored
 
 
+async def test_is_restored_at_once_only_with_empty_log(subject):
+    n1 = subject()
+    assert n1.engine.is_restored
+    await n1.follow(1)
+    n1.group.add("n1", await n1.group.kill("n1"))
+    assert not n1.engine.is_restored
+
+
 async def test_only_voter_reads_locally_only_after_applying_its_noop(subject):
     n1 = subject(voters=1, learners=1)
     n1.node.auto_sync = False
@@ -212,6 +237,13 @@ async def test_append_config_is_refused_by_full_disk_and_by_stopped_engine(subje
     assert n1.engine.members == members(3)
 
 
+async def test_append_config_switches_to_later_format_that_node_can_read():
+    async with EngineGroup(1, formats={"n1": LATER_FORMATS}) as group:
+        engine = group["n1"].engine
+        engine.append_config(format_command(LATER))
+        assert (engine.log_format, engine.applied_format) == (LATER, FIRST)
+
+
 async def test_leader_appends_nothing_until_leadership_transfer_has_ended(subject):
     n1 = subject()
     await n1.serve()
@@ -220,7 +252,7 @@ async def test_leader_appends_nothing_until_leadership_transfer_has_ended(subjec
     with pytest.raises(ConfigChangeRefusedError):
         n1.engine.append_config(config_command(members(2)))
     assert len(n1.node.commands) == 1
-    while n1.engine.transfer.transferee:
+    for _ in range(10):  # n3 never answers, so the transfer is aborted
         n1.group.seconds += 0.25
         await n1.acknowledge("n2")
         await n1.group.pass_s(0.05)
@@ -237,7 +269,32 @@ async def test_leader_logs_noop_before_proposal_that_was_stalled(subject, wait_s
     n1.group.seconds += wait_s
     await n1.acknowledge("n2")
     await n1.group.pass_s(0.05)
-    assert (n1.node.commands[-2] == bytes((NOOP,))) == is_stalled
+    assert (n1.node.disk.memory.entry(3) == noops(1)[0]) == is_stalled
+
+
+async def test_leader_logs_noop_after_stall_between_two_commits(subject):
+    n1 = subject()
+    await n1.serve()
+    for id_ in "ab":
+        n1.group.seconds += 0.125
+        await n1.submit(put(id_))
+    await n1.acknowledge("n2", index=2)
+    n1.group.seconds += 1.125
+    await n1.acknowledge("n2")
+    await n1.submit(put("c"))
+    await n1.group.pass_s(0.05)
+    assert n1.node.disk.memory.entry(4) == noops(1)[0]
+
+
+@pytest.mark.parametrize("was_frozen", [False, True])
+async def test_leader_logs_noop_before_first_proposal_after_freeze(
+    subject, monkeypatch, was_frozen
+):
+    n1 = subject()
+    await n1.serve()
+    monkeypatch.setattr(FreezeDetector, "pop_freeze", lambda _self: was_frozen)
+    await n1.submit(put("a"))
+    assert (n1.node.disk.memory.entry(2) == noops(1)[0]) == was_frozen
 
 
 # --- faults -------------------------------------------------------------------------------------
@@ -276,6 +333,14 @@ async def test_engine_stops_if_a_step_raises(subject, error, reason):
     n1.node.disk.append_error = error
     await n1.give("n2", append(1, rows=noops(1)))
     assert n1.node.failures.pop().endswith(reason)
+
+
+async def test_engine_stops_if_a_round_raises(subject):
+    n1 = subject()
+    await n1.serve()
+    n1.node.disk.append_error = StorageFailedError(Path("log"), "broken")
+    told = await n1.submit(put("a"))
+    assert (n1.node.failures.pop(), told.outcomes[0].code) == ("log: broken", "outcome_unknown")
 
 
 async def test_engine_stops_if_leader_lacks_committed_entry(subject):

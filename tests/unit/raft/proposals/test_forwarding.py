@@ -1,5 +1,6 @@
 """A proposal is logged at most once and in order, and its caller learns only what is certain (paper, 8)."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,8 @@ def logged(n1):
 
 
 def codes(*sinks):
+    """Return the error codes that the sinks have received. Each must come with a log index."""
+    assert all(index >= 0 for sink in sinks for index, _ in sink.calls)
     return [outcome.code for sink in sinks for _, outcomes in sink.calls for outcome in outcomes]
 
 
@@ -198,7 +201,7 @@ async def test_rejection_counts_only_for_its_term_process_and_number(subject, co
         await n1.give("n2", ProposalsRejected(term, its_process, (number,), code, "why"))
     assert told.calls == []
     await n1.give("n2", ProposalsRejected(2, process, (1,), code, "why"))
-    assert (told.outcomes, n1.engine.pending_bytes) == ([kind(code, "why")], 0)
+    assert (told.calls, n1.engine.pending_bytes) == ([(0, [kind(code, "why")])], 0)
 
 
 async def test_submit_is_refused_while_too_many_bytes_are_pending(subject, monkeypatch):
@@ -239,6 +242,27 @@ async def test_proposal_that_has_timed_out_is_never_sent(subject):
     await run_round_after(n1, 1)
     await n1.give("n3", append(2))
     assert forwarded(n1, "n3") == [[3]]
+
+
+async def test_proposal_that_is_applied_after_its_timeout_gets_no_second_outcome(subject):
+    n1 = subject()
+    sent, _ = await sent_and_unsent(n1)
+    await run_round_after(n1, WAIT_S)
+    await n1.give("n3", append(2, rows=proposed(1, (n1.engine.process, 1), put("a")), commit=1))
+    assert (codes(sent), list(n1.node.applier.machine.tasks)) == (["outcome_unknown"], ["a"])
+
+
+async def test_stop_reports_unknown_outcome_only_for_message_that_network_took(
+    subject, monkeypatch
+):
+    monkeypatch.setattr(forwarding, "MAX_FORWARD_BYTES", PUT_BYTES)
+    n1 = subject()
+    told = [await n1.submit(put(id_)) for id_ in "ab"]
+    n1.group.inject("n2", "n1", append(1))
+    n1.node.network.refuse_frame(after=1)
+    await asyncio.sleep(0)  # one round
+    n1.engine.stop("stopping")
+    assert (forwarded(n1, "n2"), codes(*told)) == ([[1]], ["outcome_unknown", "unavailable"])
 
 
 async def test_outage_reports_unknown_outcome_only_for_sent_proposal(subject):

@@ -27,8 +27,9 @@ pytestmark = pytest.mark.asyncio
 
 def is_chunk_accepted(n1, peer, term):
     node = mock.Mock(engine=n1.engine)
-    RaftNode._on_snapshot_chunk(node, peer, SnapshotChunk(term, 9, 1, 10, 0, b"abc"))
-    return node._receiver.on_chunk.called
+    chunk = SnapshotChunk(term, 9, 1, 10, 0, b"abc")
+    RaftNode._on_snapshot_chunk(node, peer, chunk)
+    return mock.call(peer, chunk) in node._receiver.on_chunk.mock_calls
 
 
 async def test_chunk_is_accepted_only_once_its_term_is_known_and_durable(subject):
@@ -171,6 +172,6 @@ async def test_snapshot_leaves_sent_proposal_with_unknown_outcome(subject):
     unsent = await n1.submit(put("b"))
     n1.engine.install(5, 2, Machine(), n1.group.members)
     await n1.group.settle()
-    assert (sent.outcomes[0].code, unsent.calls) == ("outcome_unknown", [])
+    assert (sent.index, sent.outcomes[0].code, unsent.calls) == (0, "outcome_unknown", [])
     (forward,) = n1.sent("n3", ForwardProposals)
     assert [number for number, _ in forward.rows] == [2]
