@@ -93,8 +93,7 @@ class Isolation:
             # That write has updated ``task.modified``. Give the handler the updated task, because handlers use that
             # field as their start time.
             lease.context.task = lease.task
-        if suspect.has_overdue_lease():
-            await leases.wait_unless_fresh(lease)
+        await leases.wait_unless_fresh(lease, fraction=1)
         return True
 
     async def _wait_for_other_runs(self, suspect: TaskRun) -> bool:

@@ -121,10 +121,23 @@ class Slots:
             self._shared.set_used_slots(min(len(self._slots), self._concurrency))
         waiting = self._not_started
         while waiting and len(self._slots) - len(waiting) < self._concurrency:
-            # After a pause, another worker may have the task. But after an outage, the cluster has extended the lease.
-            for run in waiting[0].runs:
+            if (slot := self._first_startable()) is None:
+                return
+            waiting.remove(slot)
+            for run in list(slot.runs):
+                run.begin()
+
+    def _first_startable(self) -> _Slot | None:
+        """Return the first waiting slot without an overdue lease. Make the slots before it wait for their renewals.
+
+        After a pause, another worker may have such a task. But after an outage, the cluster has extended the lease.
+        Later slots go first, because a renewal waits for as long as the task's shard is down.
+        """
+        for slot in self._not_started:
+            for run in slot.runs:
                 if run.has_overdue_lease():
                     run.wait_for_renewal(then=self._begin_runs)
-                    return
-            for run in list(waiting.popleft().runs):
-                run.begin()
+                    break
+            else:
+                return slot
+        return None

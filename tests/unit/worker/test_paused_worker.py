@@ -139,3 +139,56 @@ async def test_healthy_worker_starts_task_without_renewal(
         await until(lambda: held.started)
         await clock.advance(0)
         assert worker.stats.renewed == 0
+
+
+async def test_worker_starts_task_of_old_claim_although_each_renewal_takes_over_half_a_lease(
+    client, clock, monkeypatch
+):
+    held, renew = Held(), client.renew
+
+    async def renew_slowly(*tasks: Any, **options: Any) -> Any:
+        await clock.sleep(0.6 * LEASE_MS / 1_000)
+        return await renew(*tasks, **options)
+
+    async def pause() -> None:
+        clock.jump(LEASE_MS)
+
+    await client.put("q")
+    monkeypatch.setattr(client, "renew", renew_slowly)
+    delay_first_claim(monkeypatch, client, after=pause)
+    worker = Worker(client, "q", handler=held)
+    async with serving(worker):
+        await until(lambda: worker.stats.claimed)
+        await clock.advance(LEASE_MS)
+        has_started = bool(held.started)
+        monkeypatch.setattr(client, "renew", renew)
+        await clock.advance(LEASE_MS)
+    assert has_started
+
+
+async def test_worker_starts_other_tasks_while_one_lease_cannot_be_renewed(
+    client, other, clock, monkeypatch
+):
+    """A renewal waits for as long as the task's shard is down, and the other shards must not wait with it."""
+    held, renew, is_shard_up = Held(), client.renew, asyncio.Event()
+
+    async def renew_later(*tasks: Any, **options: Any) -> Any:
+        await is_shard_up.wait()
+        return await renew(*tasks, **options)
+
+    async def pause() -> None:
+        clock.jump(LEASE_MS)
+        await other.configure("down", paused=True)
+        await other.put("up", id="up")
+
+    await other.put("down", id="down")
+    monkeypatch.setattr(client, "renew", renew_later)
+    delay_first_claim(monkeypatch, client, after=pause)
+    worker = Worker(client, "down", "up", handler=held, concurrency=2)
+    async with serving(worker):
+        await until(lambda: worker.stats.claimed == 2)
+        await clock.advance(0)
+        started_in_outage = [task.id for task in held.started]
+        is_shard_up.set()
+        await until(lambda: len(held.started) == 2)
+    assert started_in_outage == ["up"]

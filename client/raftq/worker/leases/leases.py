@@ -291,9 +291,9 @@ class LeaseRenewer:
             self._request_done.clear()
             await self._request_done.wait()
 
-    async def wait_unless_fresh(self, lease: Lease) -> None:
-        """If the renewal of a lease is due, wait until the lease is renewed or lost."""
-        while not lease.end_reason and lease.due_at(RENEW_LATEST) <= self._clock.monotonic():
+    async def wait_unless_fresh(self, lease: Lease, fraction: float = RENEW_LATEST) -> None:
+        """Wait for renewals until less than ``fraction`` of a lease has passed, or the lease is lost."""
+        while not lease.end_reason and lease.due_at(fraction) <= self._clock.monotonic():
             self._request_done.clear()
             await self._request_done.wait()
 
