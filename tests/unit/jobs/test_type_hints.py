@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date, datetime
@@ -16,6 +17,7 @@ from pydantic.alias_generators import to_camel
 import raftq
 from raftq.jobs.functions import prepare
 from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.hints import Hint
 from raftq.jobs.serialization.json_types import decode_custom, encode, encode_custom
 
 if TYPE_CHECKING:
@@ -191,3 +193,26 @@ def test_decode_result_accepts_list_for_iterable_hint(hint: Any) -> None:
 
     count.__annotations__["return"] = hint
     assert Arguments(count).decode_result([1, 2]) == [1, 2]
+
+
+def test_hint_takes_no_lock_that_forked_child_could_inherit():
+    """In Python 3.11, ``functools.cached_property`` holds one lock for all objects of a class while it computes."""
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    class Slow:
+        @property
+        def __supertype__(self) -> type:
+            has_begun.set()
+            may_end.wait()
+            return int
+
+    slow = threading.Thread(target=lambda: Hint(Slow()).inner)
+    other = threading.Thread(target=lambda: Hint(int).inner)
+    slow.start()
+    has_begun.wait()
+    other.start()
+    other.join(10)
+    is_blocked = other.is_alive()
+    may_end.set()
+    slow.join()
+    assert not is_blocked
