@@ -111,3 +111,18 @@ async def test_hold_claimed_drops_task_that_was_lost_before_response_was_read(
     held = await deliveries.hold_claimed(tasks, sent_s)
     assert [*held.values()] == [task for task in tasks if task.id != lost.id]
     assert await client.claim("q") == []
+
+
+async def test_deliveries_log_error_that_ends_renewals(client, cluster, monkeypatch, caplog):
+    async def fail(*_tasks: object, **_options: object) -> None:
+        raise MemoryError
+
+    deliveries = Deliveries(client, LEASE_MS / 1_000, cluster.async_client)
+    await client.put("q")
+    monkeypatch.setattr(client, "renew", fail)
+    deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
+    await cluster.clock.advance(LEASE_MS)
+    logged = caplog.text
+    with pytest.raises(MemoryError):
+        await deliveries.close()
+    assert "leases are no longer renewed" in logged

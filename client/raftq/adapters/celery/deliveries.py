@@ -51,12 +51,19 @@ class Deliveries:
         self._leases = LeaseRenewer(client, lease_s, client.clock, WorkerStats())
         self._held: dict[str, Lease] = {}
         self._settling: dict[str, asyncio.Task[None]] = {}  # by tag
-        self._renewing = asyncio.create_task(self._leases.run())
+        self._renewing = asyncio.create_task(self._renew_forever())
         fallback = FallbackRenewer(self._leases, lease_s, open_as_claimant, _BLOCKED_ADVICE)
         self._renewing.add_done_callback(lambda _: fallback.stop())
 
     def __len__(self) -> int:
         return len(self._held)
+
+    async def _renew_forever(self) -> None:
+        try:
+            await self._leases.run()
+        except Exception:  # only ``close`` awaits this task
+            _log.exception("leases are no longer renewed; restart this worker")
+            raise
 
     async def hold_claimed(self, tasks: Sequence[Task], sent_s: float) -> dict[str, Task]:
         """Hold the tasks of a claim that was sent at this monotonic time. Return those that are not lost, by tag.

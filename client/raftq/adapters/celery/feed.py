@@ -210,8 +210,9 @@ class Feed:
             sent_s = self._client.clock.monotonic()
             try:
                 tasks = await self._claim(queues, limit)
-            except RaftqError as error:
-                _log.warning("cannot claim tasks from %s: %s", ", ".join(queues), error)
+            except Exception as error:  # noqa: BLE001 - nobody would notice the end of this loop
+                reason = str(error) if isinstance(error, RaftqError) else repr(error)
+                _log.warning("cannot claim tasks from %s: %s", ", ".join(queues), reason)
                 await self._client.clock.sleep(RETRY_BACKOFF.delay_s(tries))
                 tries += 1
                 continue
