@@ -76,6 +76,29 @@ def test_reset_takes_snapshot_format_and_keeps_later_one(disk):
     assert log.log_format == 2
 
 
+@pytest.mark.parametrize("command", [config_command(TWO), format_command(3)])
+@pytest.mark.parametrize(("index", "is_kept"), [(1, True), (2, False), (3, False)])
+def test_reset_keeps_only_changes_after_snapshot(disk, command, index, is_kept):
+    log = watch(disk)
+    log.append(1, NOOP)
+    log.append(1, command)
+    before = (log.members, log.log_format)
+    if not is_kept:
+        disk.reset_to(index, 2)
+    for _ in range(2):
+        log.reset(index, ME, 1)
+        assert (log.members, log.log_format) == (before if is_kept else (ME, 1))
+
+
+def test_reset_drops_format_of_log_that_snapshot_replaces(disk):
+    log = watch(disk)
+    log.append(1, NOOP)
+    log.append(1, format_command(3))
+    disk.reset_to(1, 2)
+    log.reset(1, ME, 2)
+    assert log.log_format == 2
+
+
 def test_forget_before_keeps_current_format(disk):
     log = watch(disk)
     for command in (format_command(2), NOOP, format_command(3), NOOP):

@@ -70,6 +70,11 @@ def guard(current: Members, change: Change, seen: ClusterView) -> str:
 # --- what a change makes of a list ----------------------------------------------------------------
 
 
+def test_initial_members_are_sorted_voters() -> None:
+    rows = [(member.id, member.peer, member.data_dir_id) for member in reversed(THREE)]
+    assert configuration.initial_members(rows) == THREE
+
+
 def test_add_inserts_learner_in_sorted_position() -> None:
     assert changed((voter("a"), voter("c")), Add(voter("b"))) == (
         voter("a"),
@@ -151,7 +156,13 @@ def test_check_change_rejects_while_previous_change_is_pending() -> None:
 
 @pytest.mark.parametrize(
     "proposed",
-    [THREE, (voter("n1"),), (*THREE, learner("n4"), learner("n5")), (*THREE, voter("n3"))],
+    [
+        THREE,
+        (voter("n1"),),
+        (*THREE, learner("n4"), learner("n5")),
+        (*THREE, voter("n3")),
+        (*THREE, voter("n3"), learner("n4")),  # n3 would count twice
+    ],
 )
 def test_check_change_requires_exactly_one_differing_member(proposed: Members) -> None:
     refused = configuration.check_change(THREE, proposed, view("n2", "n3", "n4", "n5"))
@@ -191,6 +202,8 @@ def test_check_change_limits_voters_and_members() -> None:
     assert "at most 7 voters" in guard((*seven, learner("n8")), Promote("n8"), seen)
     full = (voter("n1"), *(learner(name) for name in names[1:]))
     assert "at most 64 members" in guard(full, Add(learner("x")), seen)
+    assert guard((*seven[:-1], learner("n8")), Promote("n8"), seen) == ""
+    assert guard(full[:-1], Add(learner("x")), seen) == ""
 
 
 _NAMES = [f"n{number}" for number in range(1, 8)]
@@ -280,6 +293,7 @@ def test_ban_removes_member_and_blocks_join() -> None:
     listed = changed(THREE, Ban("n3"))
     members, _, banned = Configuration.of(listed, 9)
     assert members == THREE[:2]
+    assert Configuration.of(listed, 9).listed == listed
     assert [item.id for item in banned] == ["n3"]
     for data_dir_id in ("data_dir_id of n3", "f" * 16, BANNED):
         back = voter("n3")._replace(data_dir_id=data_dir_id)

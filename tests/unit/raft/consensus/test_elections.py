@@ -56,6 +56,13 @@ async def test_leader_follows_append_of_higher_term(subject):
     assert n1.core.commit_index == 0
 
 
+async def test_follower_adopts_later_term_of_same_leader(subject):
+    n1 = subject()
+    for term in 1, 2:
+        await n1.give("n2", append(term))
+        assert (n1.core.term, n1.node.disk.term) == (term, term)
+
+
 async def test_leader_stops_on_append_of_its_own_term(subject):
     n1 = subject()
     await n1.lead()
@@ -221,6 +228,29 @@ async def test_learner_votes_but_does_not_campaign(subject):
     assert n1.sent("n2", VoteReply) == [VoteReply(1)]
 
 
+async def test_node_with_skewed_clock_does_not_campaign(subject):
+    n1 = subject()
+    n1.node.may_lead = False
+    await n1.group.pass_s(1.1)
+    assert n1.sent("n2", PreVoteRequest) == []
+    n1.node.may_lead = True
+    await n1.group.pass_s(1.1)
+    assert PreVoteRequest(1, 0, 0) in n1.sent("n2", PreVoteRequest)
+
+
+async def test_leader_is_known_only_while_it_is_heard(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    assert n1.engine.consensus.leader == "n2"
+    await n1.group.pass_s(n1.core.min_election_s + 0.01)
+    assert n1.engine.consensus.leader == ""
+    n1.engine.consensus.on_slow_frame("n2")
+    assert n1.engine.consensus.leader == "n2"
+    await n1.follow(1)
+    await n1.lead()
+    assert n1.engine.consensus.leader == "n1"
+
+
 async def test_vote_is_refused_while_leader_is_alive_unless_forced(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=noops(1)))
@@ -330,6 +360,26 @@ async def test_best_transferee_is_never_a_learner(subject):
     assert n1.engine.transfer.begin_to_best(max_lag=0) == ""
     await n1.acknowledge("n2")
     assert n1.engine.transfer.begin_to_best(max_lag=0) == "n2"
+
+
+async def test_begin_to_best_begins_one_transfer_to_an_eligible_voter(subject):
+    n1 = subject()
+    transfer = n1.engine.transfer
+    await n1.lead()
+    await n1.acknowledge("n3")
+    assert transfer.begin_to_best(lambda voter: voter != "n3") == ""
+    assert transfer.begin_to_best(lambda voter: voter == "n3") == "n3"
+    assert transfer.begin_to_best() == ""
+
+
+async def test_leadership_transfer_ends_with_the_leadership(subject):
+    n1 = subject()
+    await n1.lead()
+    n1.engine.transfer.begin("n2")
+    await n1.group.settle()
+    assert n1.engine.transfer.transferee == "n2"
+    await n1.give("n3", HigherTerm(2))
+    assert n1.engine.transfer.transferee == ""
 
 
 async def test_leadership_transfer_has_no_pause(three):
@@ -522,13 +572,6 @@ async def test_single_broken_link_causes_no_election(three):
     three.cut("n1", "n3")
     await three.pass_s(3.0)
     assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
-
-
-async def test_node_with_skewed_clock_does_not_campaign(three):
-    three["n2"].may_lead = False
-    await three.kill("n1")
-    await three.until(lambda: three.leader is not None)
-    assert three.leader.id == "n3"
 
 
 async def test_candidate_leads_only_after_its_vote_is_durable(three):

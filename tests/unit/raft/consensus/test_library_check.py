@@ -9,6 +9,7 @@ from raftq_cluster.config import StartError
 
 
 def verify_installed(**changes):
+    core.installed_library.cache_clear()
     verify_library(core.installed_library()._replace(**changes))
 
 

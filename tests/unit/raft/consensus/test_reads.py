@@ -34,15 +34,16 @@ async def test_new_leader_serves_no_read_before_it_has_committed_an_entry(subjec
     assert read.done()
 
 
-@pytest.mark.parametrize(("voters", "learners"), [(4, 0), (4, 3)])
-async def test_read_requires_more_than_half_of_the_voters(subject, voters, learners):
-    n1 = subject(voters, learners)
+@pytest.mark.parametrize("learners", [0, 3])
+@pytest.mark.parametrize(("first", "second"), [("n2", "n4"), ("n3", "n2"), ("n4", "n3")])
+async def test_read_requires_more_than_half_of_the_voters(subject, learners, first, second):
+    n1 = subject(4, learners)
     await n1.lead()
     await n1.acknowledge("n2", "n3")
     read = n1.engine.confirm()
-    await n1.echo_round("n2", "n5", "n6", "n7")  # a voter, and three learners or strangers
+    await n1.echo_round(first, "n5", "n6", "n7")  # a voter, and three learners or strangers
     assert not read.done()
-    await n1.echo_round("n3")
+    await n1.echo_round(second)
     assert read.done()
 
 
@@ -173,6 +174,37 @@ async def test_follower_read_ignores_reply_to_request_before_restart(subject):
     assert not reads[1].done()
     await n1.give("n2", ReadIndexReply(numbers[1], 0))
     assert reads[1].done()
+
+
+async def test_follower_read_ignores_reply_to_request_before_own_leadership(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    n1.engine.confirm()
+    await n1.group.settle()
+    (earlier,) = n1.sent("n2", ReadIndexRequest)
+    await n1.follow(1)
+    await n1.lead()
+    await n1.acknowledge("n2")
+    await n1.echo_round("n2")
+    await n1.give("n3", append(3, after=(2, 2)))
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    (request,) = n1.sent("n3", ReadIndexRequest)
+    assert request.number > earlier.number
+    await n1.give("n2", ReadIndexReply(earlier.number, 0))
+    assert not read.done()
+    await n1.give("n3", ReadIndexReply(request.number, 2))
+    assert read.done()
+
+
+async def test_follower_repeats_unanswered_read_request(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    n1.engine.confirm()
+    await n1.group.pass_s(RETRY_S / 2)
+    assert len(n1.sent("n2", ReadIndexRequest)) == 1
+    await n1.group.pass_s(RETRY_S)
+    assert len(n1.sent("n2", ReadIndexRequest)) == 2
 
 
 async def test_follower_echoes_only_rounds_of_its_leader(subject):

@@ -7,6 +7,7 @@ import pytest
 from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, noops
 
+from raftq_cluster.backends.raft.consensus import replication
 from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.log_entries import NOOP
 from raftq_cluster.backends.raft.messages import (
@@ -113,7 +114,9 @@ async def test_conflicting_entry_is_neither_acknowledged_nor_committed_until_rep
     await n1.follow(1, 1)
     n1.node.auto_sync = False
     conflicting = append(2, rows=noops(2, 2), commit=2)
-    await n1.give("n3", conflicting)  # ignored, because term 2 is not on disk yet
+    for _ in range(2):  # ignored while term 2 is unknown, and while it is not on disk
+        await n1.give("n3", conflicting)
+    assert terms_of(n1) == [1, 1]
     await n1.sync()
     assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1, 1], [0], 0)
     await n1.give("n3", conflicting)
@@ -133,6 +136,7 @@ async def test_follower_with_full_disk_neither_acknowledges_nor_commits(subject,
         await n1.give("n3", conflicting)
     assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1], [0], 0)
     assert n1.engine.consensus.lacks_disk_space
+    reserve.assert_called_once_with(1, 1)
     await n1.give("n3", conflicting)
     assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([2], [0, 1], 1)
 
@@ -349,6 +353,32 @@ async def test_leader_probes_from_rejected_index_once_for_each_epoch(subject):
     ]
 
 
+async def test_leader_sends_one_probe_and_then_a_window_of_entries(subject, monkeypatch):
+    monkeypatch.setattr(replication, "MAX_APPEND_ENTRIES", 1)
+    monkeypatch.setattr(replication, "WINDOW_ENTRIES", 2)
+    n1 = subject()
+    await n1.lead()
+    for _ in range(5):
+        n1.core.append(bytes((NOOP,)))
+    for match in range(3):
+        if match:
+            await n1.acknowledge("n2", index=match)
+        await n1.group.pass_s(0.01)
+        sent = [message.prev_index + 1 for message in n1.sent("n2", AppendEntries) if message.rows]
+        assert sent == [[1], [1, 2, 3], [1, 2, 3, 4]][match]
+
+
+async def test_leader_sends_entries_in_order_in_appends_of_limited_size(subject, monkeypatch):
+    monkeypatch.setattr(replication, "MAX_APPEND_BYTES", 2)
+    n1 = subject()
+    await n1.follow(1, 2, 3, 4)
+    await n1.lead()
+    await n1.give("n2", AppendReject(5, 1, 0, 1))
+    await n1.give("n2", AppendAck(5, 2, 0, 2))
+    sent = [(each.prev_index, each.rows) for each in n1.sent("n2", AppendEntries) if each.rows]
+    assert sent[1:] == [(0, noops(1, 2)), (2, noops(3, 4)), (4, noops(5))]
+
+
 async def test_progress_keeps_match_below_next_despite_late_replies(subject):
     n1 = subject()
     await n1.follow(1, 1)
@@ -356,10 +386,21 @@ async def test_progress_keeps_match_below_next_despite_late_replies(subject):
     progress = n1.engine.consensus.replication.of("n3")
     await n1.acknowledge("n3", index=3)
     await n1.acknowledge("n3", index=1)
-    await n1.give("n3", AppendReject(2, 1, 0, 1))
+    n1.group.inject("n3", "n1", AppendReject(2, 1, 0, 1))
     assert (progress.match, progress.next) == (3, 4)
-    await n1.give("n3", AppendReject(2, progress.epoch, 0, 9))
+    n1.group.inject("n3", "n1", AppendReject(2, progress.epoch, 0, 9))
     assert (progress.match, progress.next) == (3, 4)
+
+
+async def test_needed_from_keeps_log_after_lowest_match_of_live_followers(subject):
+    n1 = subject(3, 1)
+    await n1.follow(1, 1)
+    await n1.lead()
+    needed_from = n1.engine.consensus.replication.needed_from
+    await n1.group.pass_s(0.1)
+    await n1.acknowledge("n2", index=3)
+    await n1.acknowledge("n4", index=1)
+    assert [needed_from(n1.group.seconds + offset_s) for offset_s in (-1, 0, 1)] == [1, 2, None]
 
 
 async def test_leader_sends_snapshot_and_no_log_position_to_follower_behind_its_log(subject):
