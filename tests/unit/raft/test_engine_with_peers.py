@@ -272,13 +272,14 @@ async def test_leader_logs_noop_before_proposal_that_was_stalled(subject, wait_s
     assert (n1.node.disk.memory.entry(3) == noops(1)[0]) == is_stalled
 
 
-async def test_leader_logs_noop_after_stall_between_two_commits(subject):
+@pytest.mark.parametrize("committed", [1, 2], ids=["before first commit", "between commits"])
+async def test_leader_logs_noop_after_stall_of_pipelined_entries(subject, committed):
     n1 = subject()
     await n1.serve()
     for id_ in "ab":
         n1.group.seconds += 0.125
         await n1.submit(put(id_))
-    await n1.acknowledge("n2", index=2)
+    await n1.acknowledge("n2", index=committed)
     n1.group.seconds += 1.125
     await n1.acknowledge("n2")
     await n1.submit(put("c"))
