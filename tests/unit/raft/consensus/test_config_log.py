@@ -44,6 +44,16 @@ def test_log_format_reverts_on_truncation(disk):
     assert log.log_format == 1
 
 
+def test_truncation_reverts_changes_from_before_restart(disk):
+    log = watch(disk)
+    for command in (NOOP, config_command(TWO), format_command(2)):
+        log.append(1, command)
+    log = watch(disk)
+    assert (log.members, log.config_index, log.log_format) == (TWO, 2, 2)
+    log.truncate_from(2)
+    assert (log.members, log.config_index, log.log_format) == (ME, 0, 1)
+
+
 def test_log_format_never_decreases_on_append(disk):
     log = watch(disk)
     log.append(1, format_command(3))
