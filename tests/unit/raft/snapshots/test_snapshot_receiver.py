@@ -347,6 +347,18 @@ async def test_receiver_postpones_snapshot_without_space(disk, caplog):
     assert follower.ids() == IDS
 
 
+async def test_receiver_reports_no_full_disk_once_it_has_installed(disk):
+    follower = Follower(disk)
+    reported = []
+    follower.receiver.on_installed = lambda: reported.append(follower.receiver.is_disk_full)
+    disk.room_bytes = SEGMENT_BYTES + SIZE - 1
+    follower.give(RAW, 0, 1_000)
+    disk.room_bytes += 1
+    follower.seconds += PAUSE_S
+    await follower.take_all(RAW)
+    assert reported == [False]
+
+
 async def test_receiver_retries_within_five_seconds_of_regaining_space(disk):
     follower = Follower(disk)
     disk.room_bytes = 0
