@@ -24,13 +24,13 @@ from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.elections import Elections
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
-from raftq_cluster.backends.raft.disk_space import DiskSpace
-from raftq_cluster.backends.raft.disk_watch import DiskWatch
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.health.disk_space import DiskSpace
+from raftq_cluster.backends.raft.health.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
-from raftq_cluster.backends.raft.node import RaftNode
+from raftq_cluster.backends.raft.membership.format_upgrade import FormatUpgrade
+from raftq_cluster.backends.raft.node.node import RaftNode
 from raftq_cluster.backends.raft.proposals import forwarding
 from raftq_cluster.backends.raft.proposals.claim_sharing import ClaimSharing
 from raftq_cluster.backends.raft.proposals.proposals import ForwardedProposals, LocalProposals

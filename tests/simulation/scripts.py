@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
-from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
+from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.log_entries import CONFIG, Member, encode_members
 from raftq_cluster.backends.raft.messages import (
     AppendAck,

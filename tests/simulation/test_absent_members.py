@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from raftq_cluster.backends.raft.node import LAGGING_S
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
+from raftq_cluster.backends.raft.node.node import LAGGING_S
 from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.values.source import SpillLimits

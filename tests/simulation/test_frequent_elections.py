@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftq_cluster.backends.raft import election_rate
-from raftq_cluster.backends.raft.election_rate import MAX_TERMS
+from raftq_cluster.backends.raft.health import election_rate
+from raftq_cluster.backends.raft.health.election_rate import MAX_TERMS
 from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
 

@@ -125,7 +125,7 @@ def test_problems_are_critical_if_slow_disks_make_writes_time_out() -> None:
 @SLOW
 def test_disk_watch_logs_slow_disks_once_and_then_no_stall(sync_s: float) -> None:
     run = Run(1).start_clients()
-    with mock.patch("raftq_cluster.backends.raft.disk_watch._log") as log:
+    with mock.patch("raftq_cluster.backends.raft.health.disk_watch._log") as log:
         slow_down(run.nodes, sync_s)
         run.wait(2 + 3 * sync_s)
         assert sum("writes are slow" in call.args[0] for call in log.warning.mock_calls) == 3

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 from random import Random
 from typing import Any, Final
 from unittest.mock import patch
@@ -16,7 +17,6 @@ from raftq_cluster.__main__ import main
 from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import proposals_command
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.waiting_claims import WaitingClaims
 from raftq_cluster.codec.entries import decode_segment, split_entry
 from raftq_cluster.core.transitions.log_time import begin_entry
@@ -73,9 +73,12 @@ class _SteppedClock(LogClock):
 
 if __name__ == "__main__":
     timing = Timing(max_election_s=1 if "n1" in sys.argv else _NEVER, step_down_s=_NEVER)
+    # In earlier commits, these two modules were directly in ``backends.raft``.
+    environment = resolve_name("raftq_cluster.node:NodeEnvironment")
+    engine = resolve_name("raftq_cluster.backends.raft.engine")
+    patch.object(getattr(engine, "engine", engine), "proposals_command", _traced_command).start()
     for name, replacement in {
-        "node.NodeEnvironment": partial(NodeEnvironment, clock=_SteppedClock(), timing=timing),
-        "backends.raft.engine.proposals_command": _traced_command,
+        "node.NodeEnvironment": partial(environment, clock=_SteppedClock(), timing=timing),
         "backends.waiting_claims.WaitingClaims.add": _traced_wait,
         "core.transitions.log_time.begin_entry": _begin_entry,
         "service.service.id_source": lambda: _new_id,

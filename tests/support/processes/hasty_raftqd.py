@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.__main__ import main
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.uploads import payload_bytes
 from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core.handlers.uploads import split
@@ -22,8 +22,8 @@ SEGMENT_BYTES: Final = 64 << 10  # also the size of the log that causes a snapsh
 LARGE_VALUE_BYTES: Final = 5_000
 _SPILL: Final = SpillLimits(young_bytes=0, batch_bytes=0)
 _INTERVALS_S: Final = {
-    "backends.raft.node.TICK_S": 0.2,
-    "backends.raft.node.LAGGING_S": 1.0,
+    "backends.raft.node.node.TICK_S": 0.2,
+    "backends.raft.node.node.LAGGING_S": 1.0,
     "backends.postgres.backend.PURGE_DELAY_S": 0.2,
     "history.keeper.REPAIR_INTERVAL_S": 0.2,
     "history.purging.PURGE_PAUSE_S": 0.0,

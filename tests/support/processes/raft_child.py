@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq_cluster.backends.raft.backend import RaftBackend
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.core.outcomes import Modified, Outcome
 from tests.support.virtual.raft_operations import drop, put

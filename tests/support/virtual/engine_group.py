@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.checks.divergence import Divergence, divergence
 from raftq_cluster.backends.raft.checks.hash_check import HashCheck
 from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.consensus.environment import Environment
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import Message, decode, encode

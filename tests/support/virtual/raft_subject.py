@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_entries import NOOP, Member, Origin, proposals_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,

@@ -13,9 +13,9 @@ from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.poison_entry import Recovery
-from raftq_cluster.backends.raft import node as raft_node
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.membership.plans import Standalone
+from raftq_cluster.backends.raft.node import node as raft_node
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.queries import Digest

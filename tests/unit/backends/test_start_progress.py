@@ -9,7 +9,7 @@ from tests.support.virtual.raft_node import RaftNode
 from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends import start_progress
-from raftq_cluster.backends.raft import engine
+from raftq_cluster.backends.raft.engine import engine
 
 
 @pytest.fixture(autouse=True)

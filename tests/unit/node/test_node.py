@@ -19,7 +19,7 @@ from raftq.wire.sizes import body_limit
 from raftq.wire.tokens import digest_of, entry_text
 from raftq_cluster import node as node_module
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.backends.raft import node_files
+from raftq_cluster.backends.raft.node import files as node_files
 from raftq_cluster.backends.raft.storage.errors import LockedError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.config import StartError

@@ -9,8 +9,8 @@ from tests.support.virtual.held_disk import HeldDisk
 from tests.support.virtual.raft_operations import RecordingSink, put
 
 from raftq_cluster.backends.raft.consensus.environment import Environment
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.engine_api import StoppedError
+from raftq_cluster.backends.raft.engine.api import StoppedError
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.proposals.applier import Applier

@@ -11,8 +11,8 @@ from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members, noops, proposed
 
 from raftq_cluster.backends.freezes import FreezeDetector
-from raftq_cluster.backends.raft.engine import APPLY_S
-from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError, StoppedError
+from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError, StoppedError
+from raftq_cluster.backends.raft.engine.engine import APPLY_S
 from raftq_cluster.backends.raft.log_entries import config_command, format_command
 from raftq_cluster.backends.raft.messages import AppendAck, HigherTerm, VoteRequest
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.support.virtual.raft_operations import put
 
-from raftq_cluster.backends.raft.pacing import MAX_BACKOFF_ENTRIES, GroupCommit
+from raftq_cluster.backends.raft.engine.pacing import MAX_BACKOFF_ENTRIES, GroupCommit
 from raftq_cluster.backends.raft.proposals.proposals import (
     MAX_ENTRY_OPERATIONS,
     ProposalQueue,

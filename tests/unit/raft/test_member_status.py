@@ -7,8 +7,8 @@ from tests.support.virtual.engine_group import EngineGroup
 
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
+from raftq_cluster.backends.raft.health.member_status import LOST_S, MemberStatuses
 from raftq_cluster.backends.raft.log_clock import LogClock
-from raftq_cluster.backends.raft.member_status import LOST_S, MemberStatuses
 from raftq_cluster.backends.raft.messages import StatusUpdate
 
 pytestmark = pytest.mark.asyncio

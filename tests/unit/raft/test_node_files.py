@@ -6,9 +6,9 @@ import pytest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import DIRECTORY, run_soon
 
-from raftq_cluster.backends.raft import node_files
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
-from raftq_cluster.backends.raft.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.node import files as node_files
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.storage.store import Store
 
 

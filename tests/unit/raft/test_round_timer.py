@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq_cluster.backends.raft.pacing import STEP_S, RoundTimer
+from raftq_cluster.backends.raft.engine.pacing import STEP_S, RoundTimer
 
 pytestmark = pytest.mark.asyncio
 

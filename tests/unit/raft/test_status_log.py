@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from raftq_cluster.backends.api import MemberStatus
-from raftq_cluster.backends.raft.status_log import LEADERLESS_S, StatusLog
+from raftq_cluster.backends.raft.health.status_log import LEADERLESS_S, StatusLog
 
 MIB = 1 << 20
 

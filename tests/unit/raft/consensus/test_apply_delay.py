@@ -4,7 +4,7 @@ import pytest
 from tests.support.virtual.held_disk import HeldDisk
 from tests.unit.raft.consensus.core_owner import Owner
 
-from raftq_cluster.backends.raft.pacing import (
+from raftq_cluster.backends.raft.engine.pacing import (
     APPLY_EVERY_S,
     MAX_ENTRIES_AHEAD,
     ApplyDelay,

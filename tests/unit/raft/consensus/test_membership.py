@@ -4,7 +4,7 @@ import pytest
 from tests.support.virtual.raft_subject import append, members, noops
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
-from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
+from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.log_entries import config_command
 from raftq_cluster.backends.raft.messages import (
     VoteReply,

@@ -7,7 +7,7 @@ from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, noops
 
 from raftq_cluster.backends.raft.consensus.read_index import RETRY_S, ReadIndex
-from raftq_cluster.backends.raft.engine_api import StoppedError
+from raftq_cluster.backends.raft.engine.api import StoppedError
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,

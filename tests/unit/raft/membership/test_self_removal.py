@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftq_cluster.backends.api import RemoveMember
+from raftq_cluster.backends.raft.engine.rpc import RpcError
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership import admin
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode, encode
-from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 
 pytestmark = pytest.mark.asyncio

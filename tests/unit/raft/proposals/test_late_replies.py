@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 from tests.support.virtual.engine_group import EngineGroup
 
+from raftq_cluster.backends.raft.engine.rpc import PeerRpc
 from raftq_cluster.backends.raft.messages import (
     ReadIndexReply,
     ReadIndexRequest,
     RpcReply,
     RpcRequest,
 )
-from raftq_cluster.backends.raft.rpc import PeerRpc
 
 pytestmark = pytest.mark.asyncio
 

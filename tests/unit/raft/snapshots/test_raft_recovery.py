@@ -7,13 +7,13 @@ from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_node import DIRECTORY, RaftNode
 from tests.support.virtual.raft_operations import put
 
-from raftq_cluster.backends.raft import node as node_module
 from raftq_cluster.backends.raft.log_entries import (
     CONFIG,
     Member,
     encode_members,
     encode_snapshot_meta,
 )
+from raftq_cluster.backends.raft.node import node as node_module
 from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.data_dir import DataDir
 from raftq_cluster.backends.raft.storage.store import Store

@@ -19,7 +19,7 @@ from raftq_cluster.backends.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raftq_cluster.backends.raft.node import RaftNode
+from raftq_cluster.backends.raft.node.node import RaftNode
 from raftq_cluster.core.machine import Machine
 
 pytestmark = pytest.mark.asyncio

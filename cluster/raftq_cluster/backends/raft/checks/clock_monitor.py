@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.checks.clock_offsets import (
     LocalClock,
 )
 from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_clock import LogClock
 
 _log: Final = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     Divergence,
     check_divergence,
 )
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.core.machine import Machine

@@ -21,7 +21,8 @@ from raftq_cluster.backends.api import (
     TransferLeadership,
 )
 from raftq_cluster.backends.raft.consensus import configuration
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.engine.rpc import RpcError
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.join_messages import (
@@ -36,7 +37,6 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     encode,
 )
 from raftq_cluster.backends.raft.membership.peer_check import is_removed
-from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import Network, PeerError, PeerRequestError
 from raftq_cluster.config import StartError

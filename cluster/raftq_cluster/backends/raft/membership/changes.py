@@ -23,12 +23,12 @@ from raftq_cluster.backends.raft.consensus.configuration import (
     Unban,
     UpdateAddress,
 )
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
-from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
+from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.engine.rpc import PeerRpc, RpcError
 from raftq_cluster.backends.raft.log_entries import Member, config_command
+from raftq_cluster.backends.raft.membership.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.membership.peer_check import old_version_message
-from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
 from raftq_cluster.background import start_task
 from raftq_cluster.core.rules import FIRST
 

@@ -10,8 +10,8 @@ from typing import Final
 
 from raftq_cluster.backends.raft.log_entries import Member, decode_members, encode_members
 from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, NewNode
+from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.membership.plans import Plan, choose_node_id
-from raftq_cluster.backends.raft.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.transport.api import Network, PeerIdentity

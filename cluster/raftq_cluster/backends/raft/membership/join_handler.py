@@ -4,7 +4,8 @@ This is the server side of the requests that ``bootstrap`` sends.
 """
 
 from raftq_cluster.backends.raft.consensus import configuration
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.engine.rpc import RpcError
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.join_messages import (
@@ -20,7 +21,6 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     decode_request,
     encode,
 )
-from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage import data_dir
 from raftq_cluster.backends.raft.transport.api import PeerIdentity
 

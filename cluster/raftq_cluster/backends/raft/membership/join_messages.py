@@ -1,7 +1,7 @@
 """The messages between a node without a cluster and a member, and their encoding.
 
 Each message is a MessagePack map with a version and a kind. Unknown fields are ignored, so that a later version can add
-some. The handshake identifies the sender (``transport.api.PeerIdentity``). Members use ``rpc`` among themselves.
+some. The handshake identifies the sender (``transport.api.PeerIdentity``). Members use ``engine.rpc`` among themselves.
 
     Request           Meaning                        Possible replies
     ---------------   ----------------------------   -------------------------------------------------------

@@ -209,7 +209,7 @@ class Store:
 class DurableLog:
     """Adapts a ``Store`` for the Raft engine: exposes its log and its vote, and runs one sync at a time.
 
-    Implements ``engine_api.Disk``. ``runner`` runs the syncs, and ``monotonic`` is a clock in seconds.
+    Implements ``engine.api.Disk``. ``runner`` runs the syncs, and ``monotonic`` is a clock in seconds.
     """
 
     def __init__(self, store: Store, runner: Runner, monotonic: Callable[[], float]) -> None:

@@ -19,7 +19,7 @@ from raftq_cluster.backends.raft.checks.clock_offsets import ClockReport, ClockS
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftq_cluster.backends.raft.membership.identity import IdentitySetup, initial_members_of
+from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.membership.plans import check_plan
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
-from raftq_cluster.backends.raft.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.recovery import RecoveredState, recover
 from raftq_cluster.backends.raft.storage.data_dir import (
     DataDir,

@@ -10,7 +10,7 @@ from struct import Struct
 from typing import Final
 from zlib import crc32
 
-from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
+from raftq_cluster.backends.raft.engine.rpc import PeerRpc, RpcError
 from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.values.references import Reference
 from raftq_cluster.backends.values.source import Loaded

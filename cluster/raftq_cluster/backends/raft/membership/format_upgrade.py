@@ -8,11 +8,11 @@ import logging
 from typing import Final
 
 from raftq_cluster.backends.api import too_old
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
+from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.engine.rpc import RpcError
+from raftq_cluster.backends.raft.health.member_status import MemberStatuses
 from raftq_cluster.backends.raft.log_entries import format_command
-from raftq_cluster.backends.raft.member_status import MemberStatuses
-from raftq_cluster.backends.raft.rpc import RpcError
 
 _log: Final = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.messages import RpcReply, RpcRequest
 
 MAX_CALLS: Final = 64  # the most requests from other members that this node handles at once

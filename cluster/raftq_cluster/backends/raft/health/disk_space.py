@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.member_status import MemberStatuses, PeerStatus
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.health.member_status import MemberStatuses, PeerStatus
 from raftq_cluster.backends.raft.snapshots.compaction import DRAIN_BYTES
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 

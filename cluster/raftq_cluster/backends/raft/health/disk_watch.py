@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.health.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
 # The disks count as slow if it takes at least this long for a majority of the voters to finish a sync. A sync normally

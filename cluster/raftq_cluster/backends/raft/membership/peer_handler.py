@@ -6,7 +6,7 @@ nothing about sockets or the content of frames.
 
 from collections.abc import Awaitable, Callable
 
-from raftq_cluster.backends.raft.engine import Engine
+from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
 
 RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]

@@ -1,7 +1,7 @@
 """Open everything that a running node needs, starting with the disk, and close it in reverse order.
 
 ``RaftNode`` builds the engine and the parts around it: checks, membership and snapshots. It passes events between
-them, and calls their ``tick`` methods once a second. ``node_files`` opens the data directory for it.
+them, and calls their ``tick`` methods once a second. ``files`` opens the data directory for it.
 """
 
 import asyncio
@@ -28,42 +28,42 @@ from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetecto
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
-from raftq_cluster.backends.raft.disk_space import DiskSpace, reserve_bytes
-from raftq_cluster.backends.raft.disk_watch import DiskWatch
-from raftq_cluster.backends.raft.election_rate import ElectionRate
-from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.engine_api import StoppedError
-from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
+from raftq_cluster.backends.raft.engine.api import StoppedError
+from raftq_cluster.backends.raft.engine.engine import Engine
+from raftq_cluster.backends.raft.engine.rpc import PeerRpc
+from raftq_cluster.backends.raft.health.disk_space import DiskSpace, reserve_bytes
+from raftq_cluster.backends.raft.health.disk_watch import DiskWatch
+from raftq_cluster.backends.raft.health.election_rate import ElectionRate
+from raftq_cluster.backends.raft.health.member_status import MemberStatuses, StorageUse
+from raftq_cluster.backends.raft.health.status_log import StatusLog
 from raftq_cluster.backends.raft.log_entries import Member
-from raftq_cluster.backends.raft.log_reader import LogReader
-from raftq_cluster.backends.raft.member_status import MemberStatuses, StorageUse
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.discovery import PeerDiscovery
+from raftq_cluster.backends.raft.membership.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.membership.join_handler import JoinHandler
 from raftq_cluster.backends.raft.membership.peer_check import (
     check_peer,
     known_peers,
     old_version_message,
 )
+from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
-from raftq_cluster.backends.raft.node_environment import NodeEnvironment
-from raftq_cluster.backends.raft.node_files import NodeFiles, open_files
-from raftq_cluster.backends.raft.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.node.environment import NodeEnvironment
+from raftq_cluster.backends.raft.node.files import NodeFiles, open_files
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
-from raftq_cluster.backends.raft.rpc import PeerRpc
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor, max_lagging_entries
 from raftq_cluster.backends.raft.snapshots.outgoing import Sources
 from raftq_cluster.backends.raft.snapshots.purge import Purger
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
-from raftq_cluster.backends.raft.status_log import StatusLog
 from raftq_cluster.backends.raft.storage.data_dir import OLDER_COPY_REPORT_NAME
 from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
+from raftq_cluster.backends.raft.storage.log_reader import LogReader
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
-from raftq_cluster.backends.raft.value_repair import fetch_values, serve_values
 from raftq_cluster.backends.raft.values.reader import ValueReader
+from raftq_cluster.backends.raft.values.repair import fetch_values, serve_values
 from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes

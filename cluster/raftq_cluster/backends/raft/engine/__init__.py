@@ -1,0 +1,1 @@
+"""The main loop of a Raft node: when it appends, syncs, sends, applies and responds. Start with ``engine``."""
