@@ -200,13 +200,14 @@ async def test_vote_request_is_sent_only_when_own_vote_is_durable(subject):
 
 
 async def test_election_counts_neither_repeated_nor_earlier_votes(subject):
-    n1 = subject(4)
+    n1 = subject(4, 1)
     await n1.campaign()
     await n1.give("n2", VoteReply(1))
     await n1.group.pass_s(0.1)
     await n1.campaign()
     for peer, term in ("n2", 1), ("n4", 3), ("n3", 2), ("n3", 2), ("n1", 2):
         await n1.give(peer, VoteReply(term))
+    await n1.give("n5", VoteReply(2))  # a learner
     assert n1.core.role == CANDIDATE
     await n1.give("n2", VoteReply(2))
     assert n1.core.role == LEADER

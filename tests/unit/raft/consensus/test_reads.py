@@ -40,6 +40,8 @@ async def test_read_requires_more_than_half_of_the_voters(subject, learners, fir
     n1 = subject(4, learners)
     await n1.lead()
     await n1.acknowledge("n2", "n3")
+    n1.engine.confirm()
+    await n1.echo_round("n2", "n3", "n4")  # these replies precede the next read
     read = n1.engine.confirm()
     await n1.echo_round(first, "n5", "n6", "n7")  # a voter, and three learners or strangers
     assert not read.done()
