@@ -94,7 +94,7 @@ async def test_duplicate_append_truncates_nothing(subject):
 async def test_append_truncates_from_first_conflict_only(subject, commit, sent, expected):
     n1 = subject()
     await n1.give("n2", append(2, rows=noops(1, 1, 2), commit=commit))
-    await n1.give("n3", append(3))
+    await n1.give("n3", append(3))  # a follower truncates only once the leader's term is on disk
     await n1.give("n3", append(3, rows=noops(*sent)))
     assert terms_of(n1) == expected
     assert acknowledged(n1, "n3")[-1] == len(sent)
