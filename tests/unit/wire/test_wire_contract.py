@@ -19,6 +19,13 @@ DOCUMENTS = [
 ]
 
 
+def test_page_reply_has_more_exactly_if_it_has_a_next_page() -> None:
+    last = documents.PageReply()
+    assert msgspec.to_builtins(last) == {}
+    for page in (documents.PageReply(next="7"), msgspec.structs.replace(last, next="7")):
+        assert msgspec.to_builtins(page) == {"more": True, "next": "7"}
+
+
 def test_patterns_of_requests_do_not_end_with_a_dollar() -> None:
     """In Python, unlike in JSON Schema, it also matches before a final line feed."""
     _, schemas = msgspec.json.schema_components([spec.request for spec in SPECS.values()])
