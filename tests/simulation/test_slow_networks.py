@@ -101,6 +101,22 @@ def test_readiness_waits_until_a_node_has_caught_up() -> None:
     assert node.backend.status().index >= index
 
 
+def test_healed_link_delivers_its_queued_frames_at_full_speed() -> None:
+    run = started(1)
+    node = follower(run)
+    path = run.cluster.fabric.path(run.leader().name, node.name)
+    path.bytes_per_s = 20e3
+    insert(run, run.leader(), [bytes(100_000)] * 4)  # 20 s on the link
+    run.wait(1.0)
+    path.heal()  # as at the end of a fault: later frames queue behind the slow ones
+    run.wait(1.0)
+    index = run.leader().backend.status().index
+    assert node.backend.status().index < index
+    run.cluster.fabric.heal()
+    run.wait(0.5)
+    assert node.backend.status().index >= index
+
+
 @pytest.mark.parametrize("choose", [Run.leader, follower])
 def test_large_request_causes_no_election_on_slow_links(choose: Callable[[Run], SimNode]) -> None:
     run = started(1)
