@@ -8,7 +8,6 @@ import os
 import secrets
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -126,14 +125,12 @@ def read_chunks(path: str) -> Iterator[bytes]:
 
 async def read_chunks_async(path: str) -> AsyncIterator[bytes]:
     """Yield the content of a file, or of stdin, in chunks, without blocking the event loop."""
-    loop = asyncio.get_running_loop()
-    with _opened(path) as file, ThreadPoolExecutor(1) as thread:
+    with _opened(path) as file:
         try:
-            thread.submit(int)  # starts the thread
-        except RuntimeError as error:
+            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                yield chunk
+        except RuntimeError as error:  # no thread can be started
             raise Unavailable(f"the file cannot be read now: {error}") from error
-        while chunk := await loop.run_in_executor(thread, file.read, CHUNK_BYTES):
-            yield chunk
 
 
 @contextmanager
