@@ -54,11 +54,16 @@ def assert_commit_is_closed(context: contextvars.Context, function: Any) -> None
     for call in (
         lambda: job.then(function, 3),
         lambda: job.modify_on_success(Modification()),
-        lambda: job.emit(3),
     ):
         with pytest.raises(MisuseError, match="is too late"):
             call()
     job.progress = 3  # a thread that reports progress must not fail whenever its job ends
+
+
+def assert_output_is_closed(context: contextvars.Context) -> None:
+    (job,) = context.run(current_jobs)
+    with pytest.raises(MisuseError, match="is too late"):
+        job.emit(3)
 
 
 def assert_key_is_refused(context: contextvars.Context, function: Any) -> None:
@@ -78,6 +83,7 @@ def test_late_enqueue_of_own_key_is_ordinary_after_success(kind: str, is_inline:
         index.options(key="k").enqueue(1)
         advance("1m")
         assert_commit_is_closed(contexts[1], index)
+        assert_output_is_closed(contexts[1])
         assert contexts[1].run(index.options(key="k").enqueue, 2).is_new
         advance("1m")
     assert list(contexts) == [1, 2]
@@ -102,6 +108,7 @@ def test_late_call_leaves_job_alone_that_has_raised(
         job = index.options(key="k").enqueue(1)
         jobs.advance("1m")
         assert_commit_is_closed(contexts[0], index)
+        assert_output_is_closed(contexts[0])
         assert_key_is_refused(contexts[0], index)
         assert job.status().state == state
 
@@ -117,7 +124,8 @@ async def test_late_call_is_refused_in_thread_of_interrupted_job(app, client, ot
         interrupted.wait(WAIT_TIMEOUT_S)
         try:
             assert_commit_is_closed(contextvars.copy_context(), poll)
-            checked.set_result(assert_key_is_refused(contextvars.copy_context(), poll))
+            assert_key_is_refused(contextvars.copy_context(), poll)
+            checked.set_result(contextvars.copy_context())
         except BaseException as error:  # noqa: BLE001 - the test raises it
             checked.set_exception(error)
 
@@ -141,7 +149,9 @@ async def test_late_call_is_refused_in_thread_of_interrupted_job(app, client, ot
         elif end == "crash":
             crash(worker)
         await clock.advance(600_000 if end == "timeout" else 30_000)
-        await asyncio.wrap_future(checked)
+        context = await asyncio.wrap_future(checked)
+        await until(lambda: not control_of(worker).active_runs)
+        assert_output_is_closed(context)
 
 
 def test_late_call_is_refused_after_refused_commit() -> None:
@@ -171,6 +181,25 @@ def test_enqueue_of_own_key_between_return_and_commit_is_refused() -> None:
         index.options(key="k").enqueue(1)
         jobs.advance()
     assert [type(task.exception()) for task in tasks] == [MisuseError]
+
+
+@pytest.mark.parametrize("kind", ["job", "batch"])
+@pytest.mark.parametrize("chunks", [["a"], ["a", "b", "c"]])
+def test_emit_in_callback_scheduled_before_return_is_stored(kind: str, chunks: list[str]) -> None:
+    """Libraries that stream tokens call back in this way, and the job returns after the last token."""
+    app = App("/wiki")
+
+    async def answer(_pages: list[int]) -> None:
+        (job,) = current_jobs()
+        for chunk in chunks:
+            await asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(job.emit, chunk)
+
+    function = app.job(answer) if kind == "job" else app.batch_job(size=1)(answer)
+    with InMemoryApp(app) as jobs:
+        job = function.enqueue([1] if kind == "job" else 1)
+        jobs.advance("1m")
+        assert [event.value for event in job.stream() if event.type == "chunk"] == chunks
 
 
 @pytest.mark.parametrize(
