@@ -10,9 +10,8 @@ from unittest import mock
 import pytest
 
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
-from raftq_cluster.backends.raft.node.node import LAGGING_S
 from raftq_cluster.backends.raft.snapshots import compaction
-from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.backends.raft.snapshots.compaction import ABSENT_S, LAGGING_S, CompactionLimits
 from raftq_cluster.backends.values.source import SpillLimits
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified, Outcome
@@ -94,6 +93,17 @@ def snapshots_on_return(run: Run, node: SimNode) -> int:
     return run.cluster.coverage.counts["snapshots installed"]
 
 
+def restart_with_little_memory(run: Run, monkeypatch: pytest.MonkeyPatch, max_entries: int) -> None:
+    """Restart all nodes with a memory limit that allows this many log entries for an absent member."""
+    max_memory_bytes = 100 << 10
+    monkeypatch.setattr(compaction, "MEMORY_PER_LAGGING_ENTRY", max_memory_bytes // max_entries)
+    small = partial(NodeEnvironment, max_memory_bytes=max_memory_bytes)
+    monkeypatch.setattr("tests.simulation.node.NodeEnvironment", small)
+    monkeypatch.setattr(compaction, "MIN_ENTRIES_LAGGING", 0)
+    for node in run.nodes:
+        snapshots_on_return(run, stop(run, node))
+
+
 def log_bytes(node: SimNode) -> int:
     return sum(len(node.disk.content(path)) for path in node.disk.paths() if path.suffix == ".log")
 
@@ -143,13 +153,9 @@ def test_log_for_a_dead_member_is_limited_by_the_memory_for_tasks(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     max_entries = 100
-    max_memory_bytes = max_entries * compaction.MEMORY_PER_LAGGING_ENTRY
-    small = partial(NodeEnvironment, max_memory_bytes=max_memory_bytes)
-    monkeypatch.setattr("tests.simulation.node.NodeEnvironment", small)
-    monkeypatch.setattr(compaction, "MIN_ENTRIES_LAGGING", 0)
-    for node in run.nodes:
-        snapshots_on_return(run, stop(run, node))
+    restart_with_little_memory(run, monkeypatch, max_entries)
     stop(run, run.follower())
+    run.wait(ABSENT_S)
     lengths = []
     for _ in range(max_entries):
         pass_through(run, VALUE_BYTES)  # two entries
@@ -189,6 +195,25 @@ def test_log_for_a_dead_member_counts_as_room_for_new_tasks(run: Run) -> None:
     run.wait(2.0)
     assert log_bytes(leader) > BACKLOG_BYTES
     assert leader.running.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
+
+
+@pytest.mark.parametrize("shortage", ["memory", "disk"])
+def test_limits_for_a_dead_member_do_not_restart_a_snapshot_transfer(
+    run: Run, monkeypatch: pytest.MonkeyPatch, shortage: str
+) -> None:
+    """The link is twice as fast as the writes, so the follower catches up while they go on."""
+    if shortage == "memory":
+        restart_with_little_memory(run, monkeypatch, 20)
+    follower, leader = stop(run, run.follower()), run.leader()
+    pass_through(run, 3 * BACKLOG_BYTES)
+    if shortage == "disk":
+        leader.disk.resize(leader.disk.used_bytes() + 9 * RESERVE_BYTES)
+    run.cluster.fabric.path(leader.name, follower.name).bytes_per_s = 2 * 10 * VALUE_BYTES
+    follower.may_start = True
+    follower.start()
+    pass_through(run, 2 * BACKLOG_BYTES)
+    assert run.cluster.coverage.counts["snapshots installed"] == 1
+    assert follower.running.applier.index > leader.running.applier.index - 10
 
 
 def test_member_that_knows_no_remaining_member_finds_the_cluster_with_join() -> None:

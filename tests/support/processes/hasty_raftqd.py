@@ -23,7 +23,8 @@ LARGE_VALUE_BYTES: Final = 5_000
 _SPILL: Final = SpillLimits(young_bytes=0, batch_bytes=0)
 _INTERVALS_S: Final = {
     "backends.raft.node.node.TICK_S": 0.2,
-    "backends.raft.node.node.LAGGING_S": 1.0,
+    "backends.raft.snapshots.compaction.LAGGING_S": 1.0,
+    "backends.raft.snapshots.compaction.ABSENT_S": 1.0,
     "backends.postgres.backend.PURGE_DELAY_S": 0.2,
     "history.keeper.REPAIR_INTERVAL_S": 0.2,
     "history.purging.PURGE_PAUSE_S": 0.0,

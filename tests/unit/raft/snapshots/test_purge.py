@@ -90,10 +90,10 @@ async def test_purge_waits_for_export_that_can_read_the_value() -> None:
 
 async def test_purge_waits_for_follower_that_needs_the_log() -> None:
     node = await node_with_deleted_task()
-    running(node)._compactor._needed_from = lambda: 2
+    running(node)._compactor._needed_from = lambda _silence_s: 2
     await run(node, purge := asyncio.ensure_future(node.backend.purge()))
     assert (purge.done(), places_of_erased(node)) == (False, {"journal"})
-    running(node)._compactor._needed_from = lambda: None
+    running(node)._compactor._needed_from = lambda _silence_s: None
     await run(node, purge)
     assert (purge.result(), places_of_erased(node)) == (None, set())
     await node.die()

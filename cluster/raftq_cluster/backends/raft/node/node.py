@@ -81,10 +81,6 @@ LEADER_WAIT_S: Final = 3.0
 # How long a stopping node waits for submitted operations. After that their outcome is unknown.
 DRAIN_S: Final = 10.0
 TICK_S: Final = 1.0  # interval of the periodic checks and status reports
-# Once a follower has been silent for this long, the leader stops keeping old log entries for it to catch up from. This
-# covers an absence of ten minutes, such as a slow reboot, and the node's start. A purge waits for these entries, so a
-# much longer time would make it overdue (``history.purging.OVERDUE_S``).
-LAGGING_S: Final = 900.0
 # The timeout of a readiness probe is extended by this much while the node still hears from its leader. Such a node is
 # probably only busy.
 BUSY_ALLOWANCE_S: Final = 0.5
@@ -559,9 +555,9 @@ class RaftNode:
         if is_from_leader and consensus.is_term_durable:
             self._receiver.on_chunk(peer, chunk)
 
-    def _needed_from(self) -> int | None:
-        """Return the lowest log index that a lagging peer, or a peer that is receiving a snapshot, still needs."""
-        since_s = self._monotonic() - LAGGING_S
+    def _needed_from(self, silence_s: float) -> int | None:
+        """Return the lowest log index for the peers that receive a snapshot, or have replied within ``silence_s``."""
+        since_s = self._monotonic() - silence_s
         needed = self.engine.consensus.replication.needed_from(since_s)
         snapshot_index = self._sender.oldest_index()
         if snapshot_index is None:
