@@ -1,8 +1,8 @@
 """Detect orphaned leases: the leader has handed a task to a waiting claim, but no client has received it.
 
-If the client has disconnected, or was told that the outcome is unknown, its node must release the task as soon as it
-can write again, without waiting for the lease to expire. If the claim has succeeded, it must not have leased any task
-that is missing from its response, not even briefly.
+If the client has disconnected, has cancelled the wait with ``Forget``, or was told that the outcome is unknown, its
+node must release the task as soon as it can write again, without waiting for the lease to expire. If the claim has
+succeeded, it must not have leased any task that is missing from its response, not even briefly.
 
 There is one exception. The network may lose or reorder the message that ends a wait, so the leader may still hand a
 task to a claim that has already returned none. That task must only be released (``claim_sharing``).
@@ -36,10 +36,20 @@ class OrphanedLeases:
         self._responses: dict[int, Claimed] = {}
         self._handed: dict[int, list[TaskRow]] = {}
         self._empty_at: dict[int, int] = {}  # the last index of any log, when no task was returned
+        self._cancelled: set[int] = set()
         waiters: Any = node.service._waiters
         self._waiters = waiters
         self._add, waiters.add = waiters.add, self._watched_add
         self._on_handoff, waiters.on_handoff = waiters.on_handoff, self._watched_handoff
+        self._cancel, waiters._end_forgotten_wait = (
+            waiters._end_forgotten_wait,
+            self._watched_cancel,
+        )
+
+    def _watched_cancel(self, waiter: Any) -> None:
+        if not waiter.in_flight:  # otherwise the claim still gets its own outcome
+            self._cancelled.add(waiter.order)
+        self._cancel(waiter)
 
     def _watched_add(
         self, claim: Claim, wait_ms: int, sink: Sink, *rest: Any, **options: Any
@@ -48,7 +58,7 @@ class OrphanedLeases:
 
         def deliver(index: int, outcomes: Sequence[Outcome]) -> None:
             self._delivered.update((row.id, row.version) for row in _tasks_of(outcomes[0]))
-            if isinstance(outcomes[0], Claimed):
+            if isinstance(outcomes[0], Claimed) and number not in self._cancelled:
                 self._responses[number] = outcomes[0]
                 if not outcomes[0].tasks:
                     self._empty_at[number] = max(
