@@ -41,7 +41,7 @@ PLAIN_TASKS: Final = {
 # How many threads and pools each module of the client starts.
 CLIENT_THREADS: Final = {
     # They handle a refused thread.
-    "cli/backup.py": 2,
+    "cli/backup.py": 1,
     "client/sync_client.py": 1,
     "jobs/resources.py": 1,
     "supervisor/log_files.py": 1,
