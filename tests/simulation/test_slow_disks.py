@@ -6,7 +6,8 @@ from unittest import mock
 
 import pytest
 
-from tests.simulation.faults.disk import all_disks_slow
+from raftq_cluster.core.operations import Tick
+from tests.simulation.faults.disk import ONSET_SYNCS, all_disks_slow
 from tests.simulation.node import SimNode
 from tests.simulation.simulation import simulation_environment
 from tests.simulation.steady_run import Run
@@ -41,6 +42,24 @@ def test_cluster_keeps_its_leader_and_fails_no_request_if_all_disks_are_slow(
     run.wait(20 * sync_s)
     assert (run.term(), run.failures) == (term, [])
     assert min(run.written.count(node.name) for node in run.nodes) >= 4
+
+
+def test_node_is_briefly_not_ready_if_its_first_slow_sync_outlasts_its_probe() -> None:
+    """Until a majority has completed a slow sync, slow disks look like stalled ones."""
+    run = Run(1).start_clients()
+    term, follower = run.term(), run.follower()
+    follower.disk.sync_s = (2.4, 2.4)
+    run.wait(0.1)
+    run.result(run.leader(), lambda: run.leader().service.run([Tick()]))
+    slow_down([node for node in run.nodes if node is not follower], 2.0)
+    run.wait(2.4, lambda: follower.engine.outage)
+    assert follower.engine.outage == "the disk of this node is stalled"
+    run.wait(ONSET_SYNCS * 2.0)
+    run.failures.clear()
+    run.written.clear()
+    run.wait(40.0)
+    assert (run.term(), run.failures) == (term, [])
+    assert run.written.count(follower.name) >= 3
 
 
 @SLOW
@@ -157,7 +176,7 @@ def test_all_disks_slow_sees_a_failover_and_no_violation() -> None:
     ("target", "mutant", "violation"),
     [
         ("consensus.elections.Elections._awaits_votes", lambda *_: False, "was not replaced"),
-        ("engine.Engine.allowance_s", -4, "no progress"),
+        ("engine.engine.Engine.allowance_s", -4, "no progress"),
     ],
 )
 @pytest.mark.weekly
