@@ -132,3 +132,21 @@ def test_first_destroyed_index_is_that_of_the_first_damaged_record(node: SimNode
     assert first_destroyed_index(segment, segment) == sys.maxsize
     assert first_destroyed_index(segment, segment[: segment.index(b"a" * 600)]) == last_index
     assert first_destroyed_index(segment, b"") == 1
+
+
+def test_removal_is_checked_against_the_cluster_and_not_a_deposed_leader() -> None:
+    with simulation_environment():
+        run = Run(1, 5).form()
+        cluster, deposed, removed = run.cluster, run.leader(), run.follower()
+        deposed.process.pause()
+        run.wait(3.0)
+        cluster.run_as_operator(lambda: cluster.remove(removed.name))
+        run.wait(30.0, lambda: removed.name not in [m.id for m in cluster.raft.committed_members()])
+        member = run.leader()
+        member.kill("killed")
+        assert cluster.leader is deposed
+        cluster.record_removal(removed, "rightly")
+        cluster.record_removal(member, "wrongly")
+        assert cluster.checker.violations == [
+            f"{member.name} reports its removal, but is still a member: wrongly"
+        ]
