@@ -120,7 +120,7 @@ class CurrentJob(MigrationHints):
             Reject: the output of this run exceeds 16 MiB. Each chunk counts as the size of its JSON plus 33 bytes.
             Snooze: earlier output was refused, because the cluster's storage is full or the worker has lost the job's
                 lease. This exception ends the attempt without counting a failure.
-            MisuseError: the job's function has ended.
+            MisuseError: the job's function has ended, and the worker has closed its output.
         """
         self._state.emit(chunk)
 
