@@ -19,6 +19,7 @@ from raftq import (
     Snooze,
     current_job,
     current_jobs,
+    current_step,
 )
 from raftq.jobs.run_state import FinalCommitSize
 from raftq.testing import InMemoryApp
@@ -200,6 +201,22 @@ def test_emit_in_callback_scheduled_before_return_is_stored(kind: str, chunks: l
         job = function.enqueue([1] if kind == "job" else 1)
         jobs.advance("1m")
         assert [event.value for event in job.stream() if event.type == "chunk"] == chunks
+
+
+def test_emit_in_callback_scheduled_before_step_returns_is_stored() -> None:
+    app = App("/wiki")
+
+    async def answer() -> None:
+        asyncio.get_running_loop().call_soon(current_step().emit, "a")
+
+    @app.workflow
+    def ask(flow: Flow) -> None:
+        flow.step(answer)
+
+    with InMemoryApp(app) as jobs:
+        workflow = ask.enqueue()
+        jobs.advance("1m")
+        assert [event.value for event in workflow.stream() if event.type == "chunk"] == ["a"]
 
 
 @pytest.mark.parametrize(
