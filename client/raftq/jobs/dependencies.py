@@ -15,7 +15,7 @@ from raftq.jobs import results
 from raftq.jobs.definition import JobApp, JobDefinition, kept_for_ms, spec_of
 from raftq.jobs.handles import KEEP_HINT, Job, ref_of
 from raftq.jobs.job_state import JOB
-from raftq.jobs.serialization.codec import Memo, unpack_foreign
+from raftq.jobs.serialization.codec import Memo, check_readable_without_hint, unpack_foreign
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.wire.names import is_done_queue
@@ -76,7 +76,7 @@ def referred_job(
     # code would not help, because that result comes from a person or another program.
     if owner is not None and spec_of(owner).config.is_external:
         try:
-            spec_of(owner).arguments.decode_result(*stored, memo and memo.within("declared "))
+            spec_of(owner).arguments.validate_result(*stored, memo and memo.within("declared "))
         except TypeError as error:
             raise Reject(f"the job {document[JOB]} has a wrong {error}; requeue it first") from None
     if owner is None:  # the job belongs to another app
@@ -85,6 +85,8 @@ def referred_job(
         config = replace(spec_of(function).config, keep_ms=None, schedule=None, is_external=True)
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)
+    if not get_args(type_):
+        check_readable_without_hint(stored, "the result of this raftq.Job")
     (result_type,) = get_args(type_) or (Any,)
     outcome = unpack_foreign(stored, result_type, "result", memo)
     return EndedJob(owner, document[JOB], outcome)

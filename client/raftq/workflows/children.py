@@ -146,7 +146,7 @@ def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
         done = wire.Done(number, to_raw(result.value, MAX_VALUE_BYTES), result.meta, ran)
         if spec_of(function).config.is_external or not result.began:
-            spec_of(function).arguments.decode_result(msgspec.json.decode(done.result), done.meta)
+            spec_of(function).arguments.validate_result(msgspec.json.decode(done.result), done.meta)
         check_validated_size(spec_of(function).arguments, done, max_value_bytes)
     except RaftqError as refusal:
         problem: Exception = refusal

@@ -459,3 +459,12 @@ def buy(cart: define_cart()) -> None: ...
     app.client.put("/shop/buy", {"cart": {"item": {"count": 1}}})
     ran = check(("def pack", f"{code}\ndef pack"))
     assert (ran.code, "5 checked" in ran.out) == (0, True), ran
+
+
+def test_check_against_reports_argument_that_needs_a_hint(check):
+    @App("/shop", app.client).job
+    def mail(to): ...
+
+    mail.enqueue(b"ada")
+    ran = check(("def mail(to: str)", "def mail(to)"))
+    assert (ran.code, "the argument to has bytes" in ran.out) == (2, True)

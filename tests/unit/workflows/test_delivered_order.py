@@ -58,6 +58,9 @@ def test_generated_values_arrive_as_the_encoder_has_written_them(app, jobs, seed
         raftq.current_job().emit(value)
         return value
 
+    def fetch() -> Any:
+        return value
+
     def fail() -> None:
         raise ValueError(value)
 
@@ -65,7 +68,7 @@ def test_generated_values_arrive_as_the_encoder_has_written_them(app, jobs, seed
     async def order(flow, argument: Any) -> Any:
         seen["workflow's argument"] = argument
         flow.emit(value)
-        seen["step's result"] = await flow.step(lambda: value)
+        seen["step's result"] = await flow.step(fetch)
         seen["child's result"] = await flow.child(note, "child's argument", value)
         await flow.enqueue(note, "enqueued argument", value)
         try:

@@ -54,6 +54,7 @@ class Result:
     _result_type: Any
     # The names of the parameters whose type hints cannot be resolved. "return" stands for the return type hint.
     _unresolved: set[str]
+    _hinted: Collection[str]  # likewise, the names that have a usable type hint
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -64,6 +65,7 @@ class Result:
         """Set the fields that depend on the type hints. Return the hints, so that a subclass can set more fields."""
         hints, self._unresolved = self._find_hints()
         self._result_type = _decodable_type(hints.get("return", Any))
+        self._hinted = hints.keys()
         return hints
 
     def _find_hints(self) -> tuple[dict[str, Any], set[str]]:
@@ -92,7 +94,9 @@ class Result:
         """
         self._resolve_late_hints()
         try:
-            return codec.pack_validated(result, self._result_type, _RESULT)
+            stored = codec.pack_validated(result, self._result_type, _RESULT)
+            if "return" not in self._hinted:
+                codec.mark_if_hint_needed(result, stored)
         except TypeError as error:
             # ``encode`` raises its own error if the result is not JSON-serializable. Otherwise blame the type hint.
             encode(result, "the result")
@@ -100,9 +104,17 @@ class Result:
         except Exception as error:
             # Encoding runs the user's validators and properties, which can raise anything.
             raise TypeError(f"the result cannot be stored: {error!r}") from error
+        return stored
 
     def decode_result(self, result: object, meta: object = None, memo: Memo | None = None) -> Any:
-        """Decode a stored result. Raise TypeError if it does not match the type hint."""
+        """Decode a stored result. Raise TypeError if it does not match the type hint, or needs one that is missing."""
+        decoded = self.validate_result(result, meta, memo)
+        if "return" not in self._hinted:
+            codec.check_readable_without_hint(codec.packed(None, meta), "the result")
+        return decoded
+
+    def validate_result(self, result: object, meta: object, memo: Memo | None = None) -> Any:
+        """Like :meth:`decode_result`, but a missing hint is no error. Use it to judge the function that has run."""
         unpack = codec.unpack_foreign if self.is_external else codec.unpack
         try:
             return unpack(codec.packed(result, meta), self.result_type, _RESULT, memo=memo)
@@ -238,7 +250,10 @@ class Arguments(Result):
         metas = self.positional_metas(args)
         validated = list[str]()
         for name, value in bound.items():
-            document[name], meta = pack(value, self._types[name], name, encode_hook, decode_hook)
+            stored = pack(value, self._types[name], name, encode_hook, decode_hook)
+            if name not in self._hinted:
+                codec.mark_if_hint_needed(value, stored)
+            document[name], meta = stored
             if name in self._unresolved:
                 _check_needs_no_hint(name, value, document[name])
             if meta.pop("validated", False):
@@ -308,6 +323,8 @@ class Arguments(Result):
                 # ``header.meta``, so do not trust it for this flag. Take the flag from ``header.validated`` instead.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
                 stored = Packed(document[name], meta)
+                if name not in self._hinted:
+                    codec.check_readable_without_hint(stored, f"the argument {name}")
                 values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
             elif parameter.default is parameter.empty and parameter.kind not in {
                 _VAR_POSITIONAL,
@@ -399,7 +416,9 @@ class ItemArguments(Arguments):
         ]
         result: Any = Any if Any in results or not results else Union[tuple(results)]  # noqa: UP007
         names = {self._list_name: "item", "return": "return"}
-        return {"item": item, "return": result}, {names[name] for name in unresolved & names.keys()}
+        types = {"item": item, "return": result}
+        found = {own: types[own] for name, own in names.items() if name in hints}
+        return found, {names[name] for name in unresolved & names.keys()}
 
 
 def _unwrapped(hint: Any) -> Any:
