@@ -95,9 +95,7 @@ explain how to use them.
 
 A field whose type includes `UnsetType` is `msgspec.UNSET`, which is false, if it has no value.
 """
-_COMMON: Final[frozenset[str | None]] = frozenset(
-    {"claimant", "dry_run", "idempotency_key", "output", "columns"}
-)
+_COMMON: Final[frozenset[str | None]] = frozenset({"output", "columns"})
 
 
 def pages() -> Iterator[tuple[str, str]]:

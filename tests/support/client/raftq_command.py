@@ -29,8 +29,8 @@ class Opened:
     def __init__(self, queue: MemoryQueue[ManualClock]) -> None:
         self._queue = queue
 
-    def connect(self, _url: str, **_options: object) -> Client:
-        return self._queue.client()
+    def connect(self, _url: str, **options: Any) -> Client:
+        return self._queue.client(options.get("claimant"))
 
 
 def invoke(
