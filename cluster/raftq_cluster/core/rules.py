@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 FIRST: Final = 1
-NEWEST: Final = 1
+NEWEST: Final = 2
 
 
 class Feature(NamedTuple):
@@ -35,4 +35,5 @@ class Feature(NamedTuple):
     names: tuple[str, ...] = ()
 
 
-FEATURES: Final[Sequence[Feature]] = ()
+KEEPS_SIGNALS: Final = Feature(2, "A failed workflow keeps new signals for its requeue.")
+FEATURES: Final[Sequence[Feature]] = (KEEPS_SIGNALS,)

@@ -34,7 +34,7 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import Pause, TaskRow
-from raftq_cluster.core.rules import FIRST
+from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -133,7 +133,7 @@ class IncomingFile:
         replaces: bool,
         shard: str = "",
         is_default_shard: bool = True,
-        log_format: int = FIRST,
+        log_format: int = NEWEST,
     ) -> None:
         self._chunks = chunks
         self._check_capacity = check_capacity

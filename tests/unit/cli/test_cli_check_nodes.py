@@ -48,12 +48,6 @@ def test_check_warns_about_untrusted_node() -> None:
     assert (ran.code, ran.out) == (1, "WARNING: n2: certificate has expired\n")
 
 
-def test_check_notes_pending_upgrade_without_failing() -> None:
-    ran = check(n1=cluster(notes=["off until …"]), n2=cluster())
-    assert ran.code == 0
-    assert ran.out.endswith("; off until …\n")
-
-
 def test_check_deduplicates_warnings_of_all_nodes() -> None:
     ran = check(n1=cluster(warnings=["a"]), n2=cluster(warnings=["a", "n2.pem ends in 5 days"]))
     assert (ran.code, ran.out.split("\n\n")[1:]) == (

@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.messages import AppendAck, HigherTerm, VoteRequ
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.memory_log import Paged
 from raftq_cluster.backends.raft.transport.api import PeerError
-from raftq_cluster.core.rules import FIRST
+from raftq_cluster.core.rules import FIRST, NEWEST
 
 pytestmark = pytest.mark.asyncio
 
@@ -241,7 +241,7 @@ async def test_append_config_switches_to_later_format_that_node_can_read():
     async with EngineGroup(1, formats={"n1": LATER_FORMATS}) as group:
         engine = group["n1"].engine
         engine.append_config(format_command(LATER))
-        assert (engine.log_format, engine.applied_format) == (LATER, FIRST)
+        assert (engine.log_format, engine.applied_format) == (LATER, NEWEST)
 
 
 async def test_leader_appends_nothing_until_leadership_transfer_has_ended(subject):

@@ -45,6 +45,14 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     )
     yield from _disk_and_clock_problems(view, now_ms)
     yield from _warning_problems(view)
+    for note in status.notes:
+        yield Problem(
+            kind="node_warning",
+            what="The upgrade is not finalized",
+            why=f"These changes are {note}",
+            do="when all nodes run the new version, and you will not roll back: raftq cluster upgrade",
+            node=status.node,
+        )
 
 
 def _cluster_view(status: Status) -> Status:
