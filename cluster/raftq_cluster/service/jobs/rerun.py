@@ -35,7 +35,7 @@ async def rerun(
     check_id(request.id)
     refusal = source = None
     try:
-        source, insert = await _source_and_insert(call, client, request.id)
+        source, insert = await _source_and_insert(call, client, request)
         document = wire.ModifyRequest(inserts=[insert])
     except Refusal as error:
         if request.dry_run or not request.idempotency_key or error.problem().retryable:
@@ -59,17 +59,32 @@ async def rerun(
 
 
 async def _source_and_insert(
-    call: Call, client: ServiceApi, id_: str
+    call: Call, client: ServiceApi, request: api.RerunRequest
 ) -> tuple[wire.Task | Record, wire.Insert]:
+    id_ = request.id
+    selected = await _record_at(call, client, id_, request.record) if request.record else None
     _, listing = await call(client, "tasks", wire.TasksRequest(id=[id_]))
     task: wire.Task | None = next(iter(listing.tasks), None)
-    if task is not None and is_done_queue(task.queue):
+    # A kept task is preferred to its own record, because it has its key and its whole arguments.
+    if task and is_done_queue(task.queue) and (selected is None or selected.ended == task.modified):
         return task, await compute(client, len(task.job_header or b""), lambda: _like_task(task))
+    if selected is not None:
+        return selected, _like_record(selected)
     for record in (await call(client, "search_history", SearchRequest(id=id_, limit=1)))[1].records:
         return record, _like_record(record)
     if task is not None:
         raise _cannot_run(id_, f"it is {task.state}, and the history has no record of it")
     raise Refusal("task_not_found", f"there is no task {id_}, and no record of it in the history")
+
+
+async def _record_at(call: Call, client: ServiceApi, id_: str, cursor: str) -> Record:
+    ended = int(cursor.partition("-")[0])
+    search = SearchRequest(id=id_, since=ended, until=ended + 1)
+    records: list[Record] = (await call(client, "search_history", search))[1].records
+    for record in records:
+        if record.cursor == cursor:
+            return record
+    raise Refusal("task_not_found", f"the history has no record {cursor} of {id_}")
 
 
 def _cannot_run(id_: str, why: str) -> Refusal:

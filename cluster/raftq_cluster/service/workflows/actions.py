@@ -322,6 +322,10 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
     modify = wire.ModifyRequest(
         posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
     )
+    if document.version is not UNSET:
+        if not document.id:
+            raise Refusal("invalid", "version needs id instead of a key", field="version")
+        modify.depends = [wire.Target(id=document.id, version=document.version)]
     if document.start is not UNSET:
         if not (document.workflow and document.key):
             raise Refusal("invalid", "start needs workflow and key instead of id", field="start")

@@ -381,6 +381,7 @@ def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> Work
         state=state,
         created=task.created,
         modified=task.modified,
+        version=task.version,
         arguments=_arguments_in(task.value or b""),
         status=status_text(task, waits, now_ms),
         progress=_shown(header.progress),
