@@ -8,6 +8,7 @@ from playwright.sync_api import sync_playwright
 from tests.support.apps.web_shop import HOSTILE, Shop, launch_browser
 from tests.support.auth.tokens import secret_of, write_tokens
 from tests.support.client.schedules import set_schedule
+from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials, Insert
@@ -32,6 +33,19 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         shop.failed_task("/shop/charge")
         yield shop
         browser.close()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ClusterProcess]:
+    with ClusterProcess(tmp_path, 3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def replicated_shop(cluster: ClusterProcess, shop: Shop) -> Iterator[Shop]:
+    """An empty cluster of three nodes. A follower serves the dashboard."""
+    with Client(cluster.text_url(), timeout="2m") as client:
+        yield Shop(cluster[cluster.follower()], client, shop.browser)
 
 
 @pytest.fixture(autouse=True)

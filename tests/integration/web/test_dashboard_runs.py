@@ -76,11 +76,10 @@ def test_workflow_page_collapses_map_and_reports_dropped_signal(shop: Shop) -> N
     dialog.get_by_label("Value").fill("true")
     dialog.get_by_label("On behalf of").fill("grace")
     dialog.get_by_role("button", name="Send signal").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("Dropped: ")
-    expect(page.locator("rq-progress > p")).to_contain_text("approval was dropped")
+    expect(dialog.get_by_role("alert")).to_contain_text("Value (JSON): approval was dropped: ")
     dialog.get_by_label("Value").fill('{"approved": false}')
     dialog.get_by_role("button", name="Send signal").click()
-    expect(page.locator("rq-progress > p")).to_contain_text(f"{id_} has consumed it")
+    expect(page.locator("rq-toast > p")).to_contain_text(f"{id_} has consumed it")
 
     story = [re.compile(r"12 of 12 done\s+slowest: #"), re.compile(r"signal approval\s+from grace")]
     for name in ("task", "record"):  # the history shows the same

@@ -33,6 +33,19 @@ def launch_browser(playwright: Playwright) -> Browser:
     )
 
 
+def navigate(page: Page, path: str) -> None:
+    """Follow a link, which is quicker than loading the dashboard again, and wait for the new page's data."""
+    page.evaluate("path => navigation.navigate(path).finished.then(() => {})", path)
+    page.evaluate("document.querySelector('main > *').refresh()")
+
+
+def freeze(page: Page) -> None:
+    """Keep the page from loading new data, as between two refreshes."""
+    page.evaluate(
+        "Object.assign(document.querySelector('main > *'), { show: () => true }).refresh()"
+    )
+
+
 class Shop:
     """A node with sample data, and a browser that records its pages' errors."""
 
@@ -43,9 +56,13 @@ class Shop:
         self.errors: list[str] = []
 
     def open(
-        self, path: str, token: str = "ada", scheme: Literal["light", "dark"] = "light"
+        self,
+        path: str,
+        token: str = "ada",
+        scheme: Literal["light", "dark"] = "light",
+        **options: Any,
     ) -> Page:
-        context = self.browser.new_context(color_scheme=scheme, reduced_motion="reduce")
+        context = self.browser.new_context(color_scheme=scheme, reduced_motion="reduce", **options)
         context.set_default_timeout(WAIT_MS)
         context.add_init_script(f"sessionStorage.setItem('raftq-token', '{secret_of(token)}')")
         # Pages must work without Intl, because creating its first formatter takes longer than any of their own work.

@@ -1,4 +1,5 @@
 // Client for the public API (docs/http.md) of the node that served the dashboard.
+import { parse, stringify } from './json.js'
 
 const TOKEN = 'raftq-token'
 const ACCOUNT = 'raftq-account'
@@ -28,6 +29,7 @@ export const node = { id: '', hasLeader: true, lastResponseAt: -Infinity }
 
 // The actor recorded in events: "dashboard" or "dashboard:TOKEN_NAME".
 export const claimant = { name: 'dashboard' }
+export const byUser = (body) => ({ claimant: claimant.name, ...body })
 
 // The node's problem document, or the code `unreachable`.
 export class ApiError extends Error {
@@ -37,18 +39,16 @@ export class ApiError extends Error {
   }
 }
 
-export const isOutcomeUnknown = ({ code }) => code === 'outcome_unknown' || code === 'unreachable'
+// A refusal by the dashboard itself. field: the name of a form's field.
+export const refusal = (detail, field) => new ApiError({ code: 'invalid', detail, field })
+export const movedOn = (subject, field) =>
+  refusal(`${subject} has changed since the page showed it. Look at it again`, field)
+
+const unreachable = () =>
+  new ApiError({ code: 'unreachable', detail: `${node.id || location.host} is unreachable`, retryable: true })
 
 // An outage is not reported during a grace period, because the node may be restarting or failing over.
 export const isTransient = ({ code }) => code === 'unreachable' && performance.now() - node.lastResponseAt < GRACE_MS
-
-// Preserves numbers that JavaScript would round, also when they are serialized again.
-const keepPrecision = (_, value, context) => (
-  typeof value === 'number' && context?.source !== undefined && String(value) !== context.source && JSON.rawJSON
-    ? JSON.rawJSON(context.source)
-    : value
-)
-export const parse = (text) => JSON.parse(text, keepPrecision)
 
 // The node refuses a blank filter. An empty `schedule` is the one in code, and an empty `id` must not select all.
 const isOmitted = (name, value) => value === undefined || (value === '' && !['schedule', 'id'].includes(name))
@@ -68,14 +68,18 @@ async function send(method, path, options = {}) {
   if (body) headers['Content-Type'] = 'application/json'
   if (key) headers['Idempotency-Key'] = key
   const signal = AbortSignal.timeout(TIMEOUT_MS)
-  const text = body && JSON.stringify(body)
+  const text = body && stringify(body)
   const request = { method, headers, signal, body: text, credentials: 'omit', cache: 'no-store' }
   let response, responseText
   try {
     response = await fetch(urlOf(path, query), request)
     responseText = await response.text()
   } catch {
-    throw new ApiError({ code: 'unreachable', detail: `${node.id || location.host} is unreachable`, retryable: true })
+    throw unreachable()
+  }
+  if (!response.headers.get('Content-Type')?.includes('json')) { // a proxy has responded in place of the node
+    const isRefused = response.status >= 400 && response.status < 500
+    throw isRefused ? refusal(`a proxy has responded with ${response.status}`) : unreachable()
   }
   node.id = response.headers.get('X-Raftq-Node') ?? node.id
   node.lastResponseAt = performance.now()
@@ -161,19 +165,22 @@ export async function read(path, query = {}, options = {}) {
 export const randomKey = () =>
   Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
 
-// An idempotent write: retries use the same idempotency key, so the node replays the original response.
-export async function change(method, path, body) {
+// A dry run of a write.
+export const preview = (path, body) => send('POST', path, { body: { ...body, dry_run: true } })
+
+// An idempotent write: retries use the same idempotency key, so the node replays the original response. It calls
+// onDoubt() if an attempt may have been applied, because a later attempt's error says nothing about that one.
+export async function change(method, path, body, onDoubt) {
   const key = randomKey()
   for (let attempt = 1; ; attempt += 1) {
     try {
       return await send(method, path, { body, key })
     } catch (error) {
+      if (['outcome_unknown', 'unreachable', 'internal'].includes(error.code)) onDoubt()
+      const stale = error.failed?.find(({ reason }) => reason === 'version' || reason === 'missing')
+      if (stale) throw movedOn(stale.id)
       if (!error.retryable || attempt === MAX_ATTEMPTS) throw error
       await new Promise((resolve) => { setTimeout(resolve, error.retry_after_ms ?? BACKOFF_MS) })
     }
   }
 }
-
-const withClaimant = (body) => ({ claimant: claimant.name, ...body })
-export const modify = (parts) => change('POST', '/v1/modify', withClaimant(parts))
-export const configure = (settings) => change('PUT', '/v1/settings', withClaimant(settings))

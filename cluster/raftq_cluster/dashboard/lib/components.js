@@ -14,7 +14,7 @@ export const pageHeader = ({ breadcrumb, title, message, actions }) => html`
     ${actions && html`<div class="actions">${actions}</div>`}
   </header>`
 
-// name: the page method to call. key: its shortcut. requires: permissions, such as delete:/mail/err.
+// name: the page's action or method. key: its shortcut. requires: permissions, such as delete:/mail/err.
 export function button(name, text, { key, kind = '', requires = '', value } = {}) {
   const lacks = missing(requires)
   return html`

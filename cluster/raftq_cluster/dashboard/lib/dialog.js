@@ -1,73 +1,85 @@
-// The modal dialog for forms and for confirming bulk or irreversible actions. Resolves to its FormData, or null.
+// The modal dialog of an action: its form, its commands, and why it was refused. Only perform.js opens it.
 import { html, render } from './html.js'
-import { parse } from './api.js'
+import { sentence } from './format.js'
 import './command.js'
 
-// commands(form) returns the equivalent CLI commands. check(form) returns a validation error, if any.
-// message can also be a function of the form. error is shown until the form is submitted.
-export function openDialog({
-  title, message, fields, commands = () => [], submit, dismiss = 'Cancel', check, error, danger = false,
-}) {
+const FIELDS = 'input, select, textarea'
+
+// The node names a field by its path, such as inserts[0].delay_ms. A form's field has the last part as its name.
+function showRefusal(dialog, { field = '', message }) {
+  const input = dialog.querySelector(`[name="${CSS.escape(field.split('.').at(-1))}"]`)
+  const label = input && (input.closest('fieldset')?.querySelector('legend') ?? input.labels[0].firstChild).textContent
+  render(dialog.querySelector('.form-error'), html`<b>Refused.</b> ${
+    label ? `${label.trim()}: ${sentence(message, false)}` : sentence(message)}`)
+  input?.setAttribute('aria-invalid', 'true')
+  ;(input ?? dialog.querySelector('.primary')).focus()
+}
+
+// title, message and submit are texts, or functions of the form. onSubmit(form) returns an error if it was refused.
+export function openDialog({ title, message, fields, submit, dismiss = 'Cancel', danger = false }, commands, onSubmit) {
+  // After the key that has opened it, a second Enter must not confirm what cannot be undone.
+  const startsOnDismiss = danger && document.activeElement.matches(':focus-visible')
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'dialog-title')
   render(dialog, html`
-    <form method="dialog">
-      <div><h2 id="dialog-title">${title}</h2><p class="note"></p></div>
-      ${fields}
-      <p class="form-error" role="alert">${error}</p>
+    <form>
+      <div><h2 id="dialog-title"></h2><p class="note"></p></div>
+      <div class="fields">${fields}</div>
+      <p class="form-error" role="alert"></p>
       <div class="commands"></div>
       <p class="actions">
-        <button value="" formnovalidate>${dismiss}</button>
-        <button class="primary ${danger && 'danger'}" value="yes">${submit}</button>
+        ${dismiss && html`<button class="dismiss" type="button">${dismiss}</button>`}
+        <button class="primary ${danger && 'danger'}"></button>
       </p>
     </form>`)
   const form = dialog.querySelector('form')
   const update = () => {
     const values = new FormData(form)
-    render(dialog.querySelector('h2 + .note'), html`${typeof message === 'function' ? message(values) : message}`)
+    for (const [selector, text] of Object.entries({ h2: title, 'h2 + .note': message, '.primary': submit })) {
+      dialog.querySelector(selector).textContent = typeof text === 'function' ? text(values) : text
+    }
     render(dialog.querySelector('.commands'),
       commands(values).map((line) => html`<rq-command line="${line}"></rq-command>`))
   }
   update()
   form.addEventListener('input', update)
+  handleEvents(dialog, async () => {
+    const error = await onSubmit(new FormData(form))
+    update()
+    return error
+  })
   document.body.append(dialog)
   dialog.showModal()
-  dialog.querySelector(danger ? 'button[value=""]' : 'button.primary').focus({ preventScroll: true })
-  form.addEventListener('submit', (event) => {
-    const invalid = event.submitter?.value && check?.(new FormData(form))
-    dialog.querySelector('.form-error').textContent = invalid || ''
-    if (invalid) event.preventDefault()
-  })
-  return new Promise((resolve) => {
-    dialog.addEventListener('close', () => {
-      dialog.remove()
-      resolve(dialog.returnValue ? new FormData(form) : null)
-    })
-  })
+  const first = startsOnDismiss ? dialog.querySelector('.dismiss') : form.querySelector(`${FIELDS}, .primary`)
+  first.focus({ preventScroll: true })
+  return dialog
 }
 
-// The value as compact JSON, or as typed if it is invalid.
-export function valueOf(form) {
-  try {
-    return JSON.stringify(parse(form.get('value')))
-  } catch {
-    return form.get('value')
+// While a submission is in progress, the dialog can be neither edited, submitted nor cancelled.
+function handleEvents(dialog, onSubmit) {
+  const form = dialog.querySelector('form')
+  let isBusy = false
+  const setBusy = (is) => {
+    isBusy = dialog.querySelector('.fields').inert = is
+    for (const button of dialog.querySelectorAll('.actions button')) button.ariaDisabled = is
   }
+  form.addEventListener('submit', async (event) => {
+    event.preventDefault()
+    if (isBusy || !dialog.open) return
+    dialog.querySelector('.form-error').replaceChildren()
+    for (const input of form.querySelectorAll(FIELDS)) input.removeAttribute('aria-invalid')
+    setBusy(true)
+    const error = await onSubmit()
+    setBusy(false)
+    if (error) showRefusal(dialog, error)
+  })
+  form.addEventListener('keydown', (event) => {
+    const submits = event.target.matches('textarea') ? event.ctrlKey || event.metaKey : event.target.matches('select')
+    if (event.key !== 'Enter' || !submits) return
+    event.preventDefault()
+    form.requestSubmit()
+  })
+  dialog.querySelector('.dismiss')?.addEventListener('click', () => isBusy || dialog.close())
+  dialog.addEventListener('cancel', (event) => isBusy && event.preventDefault())
+  dialog.addEventListener('close', () => dialog.remove())
 }
-
-export function checkValue(form) {
-  try {
-    parse(form.get('value'))
-    return ''
-  } catch ({ message }) {
-    return `Invalid JSON: ${message}`
-  }
-}
-
-export const field = (label, name, value = '', hint = '') => html`
-  <label class="field">${label}<input type="text" name="${name}" value="${value}" placeholder="${hint}"></label>`
-
-export const valueField = (value) => html`
-  <label class="field">Value (JSON)
-    <textarea name="value" spellcheck="false">${JSON.stringify(value, null, 2)}</textarea>
-  </label>`

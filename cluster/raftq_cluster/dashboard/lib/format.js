@@ -7,6 +7,13 @@ export const rate = (n) => (n >= 10 || n === 0 ? exact(Math.round(n)) : n.toFixe
 export const tasks = (n) => `${exact(n)} ${n === 1 ? 'task' : 'tasks'}`
 export const waiting = (n) => `${tasks(n)} waiting`
 
+// A message of the node as a sentence. One that begins with a name or ends with a command stays as it is there.
+export function sentence(text, isCapitalized = true) {
+  const ended = /[.…]$|\braftq [a-z]/.test(text) ? text : `${text}.`
+  const capitalize = (word) => word[0].toUpperCase() + word.slice(1)
+  return isCapitalized ? ended.replace(/^(a|the|there|task|this) /, capitalize) : ended
+}
+
 // Indented JSON, with each list of numbers on one line. No string can match, because its line breaks are escaped.
 export const indentedJson = (value, indent) => JSON.stringify(value, null, indent)
   .replace(/\[\n([-+.\deE,\s]+)\]/g, (_, numbers) => `[${numbers.trim().replace(/\s+/g, ' ')}]`)
@@ -109,10 +116,11 @@ export function line(command, names, options = '') {
   return (looksLikeOption ? [command, options, '--', words] : [command, words, options]).filter(Boolean).join(' ')
 }
 
-// Quotes text for a shell, and strips control characters.
+// Quotes text for a shell. Control characters are escaped, because a terminal would act on them when they are pasted.
 export function shellQuote(text) {
-  const clean = text.replace(/[\x00-\x1f\x7f-\x9f]/g, '')
-  return /^[\w@%+=:,./-]+$/.test(clean) ? clean : `'${clean.replaceAll("'", "'\\''")}'`
+  if (/^[\w@%+=:,./-]+$/.test(text)) return text
+  const escape = (character) => `'$'${encodeURIComponent(character).replaceAll('%', '\\x')}''`
+  return `'${text.replaceAll("'", "'\\''").replace(/[\x00-\x1f\x7f-\x9f]/g, escape)}'`
 }
 
 // raftq's workers are named HOST.PROCESS.RANDOM+RELEASE. Any other name counts as a host.

@@ -1,13 +1,15 @@
-// The base class of pages: load() fetches data when it may be stale, and view() renders it. A button calls the method
-// that it names. If the node is unreachable, the last data stays, with a notice.
+// The base class of pages: load() fetches data when it may be stale, and view() renders it. A button names one of the
+// page's `actions`, or else a method. If the node is unreachable, the last data stays, with a notice.
 import { html, render } from './html.js'
 import { clock, exact } from './format.js'
 import { notice, pageHeader } from './components.js'
 import { ApiError, isTransient, node } from './api.js'
 import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
+import { perform } from './perform.js'
 import { poll, yieldToBrowser } from './poll.js'
 import './command.js'
 
+const REPEAT_MS = 500 // within this time, a second press of an action's button or key is a slip
 const NOT_FOUND = ['task_not_found', 'schedule_not_found', 'not_found']
 
 // The lost voters that would restore the quorum.
@@ -37,7 +39,11 @@ const noAccess = (name) => notice('warning', `${name} has no permission to view 
 const cache = new Map()
 const MAX_CACHED = 20
 
+const keyOf = (button) => `${button.dataset.action} ${button.value}`
+
 export class Page extends HTMLElement {
+  actions = {} // by name, functions that get their button's value, and return an action for perform.js
+  pending = new Set() // the keys of the buttons whose actions are in progress
   params = new URLSearchParams(location.search)
   group = this.params.get('group') || undefined
   isPublic = false // whether it works without the read permission
@@ -70,7 +76,9 @@ export class Page extends HTMLElement {
     if (this.data) this.rerender()
     this.addEventListener('click', ({ target }) => {
       const button = target.closest('[data-action]')
-      if (button) this[button.dataset.action](button)
+      if (!button) return
+      if (button.dataset.action in this.actions) this.act(button)
+      else this[button.dataset.action](button)
     })
     this.addEventListener('input', ({ target }) => {
       if (target.type === 'search') this.onSearch(target.value.trim().toLowerCase(), target.value.trim())
@@ -81,6 +89,27 @@ export class Page extends HTMLElement {
       if (event.target.matches('.group-filter') && group !== this.group) location.href = this.urlOfGroup(group)
     })
     this.refresh = poll(this, (needsFetch) => this.show(needsFetch), this.intervalMs)
+  }
+
+  async act(button) {
+    const [key, { value }] = [keyOf(button), button]
+    if (this.pending.has(key)) return
+    this.pending.add(key)
+    this.markPending()
+    const slip = new Promise((resolve) => { setTimeout(resolve, REPEAT_MS) })
+    try {
+      await perform(() => this.actions[button.dataset.action](value))
+      await Promise.all([slip, this.isConnected && this.refresh()])
+    } finally {
+      this.pending.delete(key)
+      this.markPending()
+    }
+  }
+
+  markPending() {
+    for (const button of this.querySelectorAll('[data-action]')) {
+      button.ariaDisabled = this.pending.has(keyOf(button)) || null
+    }
   }
 
   // Returns false if loading failed.
@@ -125,6 +154,7 @@ export class Page extends HTMLElement {
   render(markup) {
     this.clear()
     render(this, markup)
+    this.markPending()
     if (this.isConnected) document.title = `${this.querySelector('h1').textContent.trim()} · raftq`
   }
 

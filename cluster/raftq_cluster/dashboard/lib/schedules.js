@@ -4,12 +4,11 @@ import { html } from './html.js'
 import { formatDuration, formatTime, line } from './format.js'
 import { state } from './icons.js'
 import { button } from './components.js'
-import { runAction } from './progress.js'
-import { change, claimant, read } from './api.js'
+import { byUser, get, movedOn, read } from './api.js'
 import { now } from './cluster.js'
 import { functionOf } from './history.js'
 import { appOf, schedulesQueue, settingOf } from './model.js'
-import { schedulePage } from './routes.js'
+import { schedulePage, schedulesPage } from './routes.js'
 
 const LATE_MS = 10_000
 
@@ -35,7 +34,9 @@ export function nextRun(each) {
 export const scheduleLink = (queue, { schedule: key, scheduled_at: at }) => !!at && html`
   <a href="${schedulePage({ queue, key })}">${key || 'in code'}</a>, for ${formatTime(at, now())}`
 
-// A button for the page's method `act`, which gets [verb, queue, key] as JSON.
+export const addressOf = ({ queue, key }) => JSON.stringify([queue, key])
+
+// The action `verb` gets the schedule's address.
 export function actionButton(verb, { queue, key }, kind) {
   const all = schedulesQueue(queue)
   const needs = {
@@ -43,13 +44,30 @@ export function actionButton(verb, { queue, key }, kind) {
     resume: `change:${all} insert:${queue}`, delete: `delete:${all}`,
   }
   const requires = needs[verb] + (key || verb === 'trigger' ? '' : ` change:${appOf(queue)}/raftq-functions`)
-  return button('act', verb[0].toUpperCase() + verb.slice(1),
-    { kind, requires, value: JSON.stringify([verb, queue, key]) })
+  return button(verb, verb[0].toUpperCase() + verb.slice(1), { kind, requires, value: addressOf({ queue, key }) })
 }
 
 export const commandOf = (verb, queue, key) => line(`raftq schedules ${verb === 'delete' ? 'rm' : verb}`, [queue, key])
 
-export const act = (verb, queue, key) => runAction(
-  () => change('POST', `/v1/schedules/${verb}`, { queue, key, claimant: claimant.name }),
-  ({ id }) => `${nameOf({ queue, key })} ${id ? `enqueued as ${id}` : `${verb}d`}`,
-  commandOf(verb, queue, key))
+const definitionOf = (each) => JSON.stringify([each.created, each.schedule, each.timezone, each.arguments, each.group])
+
+// An action (perform.js). It is refused if the schedule was replaced by one with other times or arguments.
+export const scheduleAction = (verb, shown) => ({
+  dialog: verb === 'delete' && {
+    title: `Delete ${nameOf(shown)}?`,
+    message: shown.key
+      ? 'Runs that are already enqueued are kept.'
+      : 'Its workers declare it again within a minute. Pause it, or remove it from the code.',
+    submit: 'Delete',
+    danger: true,
+  },
+  commands: () => [commandOf(verb, shown.queue, shown.key)],
+  async run(run) {
+    const { queue, key } = shown
+    const current = await get('/v1/schedule', { queue, key }, { isExact: true })
+    if (definitionOf(current) !== definitionOf(shown)) throw movedOn(`the schedule ${nameOf(shown)}`)
+    const { id } = await run.write(`/v1/schedules/${verb}`, byUser({ queue, key }))
+    if (verb === 'delete') run.nextPage = schedulesPage({})
+    return `${nameOf(shown)} ${id ? `enqueued as ${id}` : `${verb}d`}`
+  },
+})

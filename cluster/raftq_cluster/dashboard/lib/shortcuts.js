@@ -30,7 +30,9 @@ addEventListener('keydown', (event) => {
   } else if (isCommand ? event.key === 'k' : KEYS[event.key]) {
     event.preventDefault()
     ;(isCommand ? openPalette : KEYS[event.key])()
-  } else if (!isCommand) {
-    document.querySelector(`main > :not([inert]) [data-key="${CSS.escape(event.key)}"]:enabled`)?.click()
+  } else if (!isCommand && !event.repeat) {
+    const button = document.querySelector(`main > :not([inert]) [data-key="${CSS.escape(event.key)}"]:enabled`)
+    if (button) event.preventDefault() // or the key would be typed into the dialog
+    button?.click()
   }
 })

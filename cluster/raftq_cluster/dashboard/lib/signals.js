@@ -1,14 +1,13 @@
-// Signals: the dialog that sends one, and the list of those that a workflow has got.
+// Signals: the action that sends one, and the list of those that a workflow has got.
 import { html } from './html.js'
 import { argumentsPreview, line, shellQuote } from './format.js'
 import { state } from './icons.js'
 import { button, details, section, table } from './components.js'
-import { checkValue, field, openDialog, valueField, valueOf } from './dialog.js'
-import { progress, runAction } from './progress.js'
-import { change, claimant, parse } from './api.js'
+import { field, textIn, valueField, valueIn, valueTextIn } from './fields.js'
+import { ApiError, byUser, refusal } from './api.js'
 import { missing } from './cluster.js'
 import { exampleOf } from './schema.js'
-import { time } from './steps.js'
+import { personOf, time } from './steps.js'
 import { progressOf, statusOf, workflowOf } from './workflow-list.js'
 
 const MAX_LABEL = 24 // characters of a name on a button; the dialog shows all
@@ -47,60 +46,80 @@ export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, ki
   })
 })
 
-const outcomeOf = (name, { id, state: fate, reason, reply = null }) => ({
-  consumed: `${name} sent: ${id} has consumed it`,
-  unread: `${name} is stored, but ${id} has not read it yet. It may still be dropped`,
-  pending: `${id} has consumed ${name}, but has not answered yet`,
-  replied: `${name} sent: ${id} has replied ${JSON.stringify(reply).slice(0, MAX_VALUE)}`,
-  unanswered: `${id} has consumed ${name}, but there is no reply: ${reason}`,
-  stalled: `${name} is stored, but ${reason}`,
-  unknown: `${name} is stored, but whether ${id} has consumed it is unknown`,
-})[fate] ?? `${name} was ${fate}: ${reason}`
-
-const booleanField = (value) => html`<fieldset><legend class="sr-only">Value</legend>${[true, false].map((each) => html`
-  <label><input type="radio" name="value" value="${String(each)}"
-    ${each === value && html`checked`}>${each ? 'Yes (true)' : 'No (false)'}</label>`)}
-  </fieldset>`
-
-function prompt(workflow, name, command, { value, by, reason }) {
-  const { types = {} } = workflow.waits ?? {}
-  const type = Object.hasOwn(types, name) && types[name]
-  return openDialog({
-    title: `Send ${name} to ${workflow.key || workflow.id}`,
-    message: 'The journal records you as the sender. A signal cannot be taken back.',
-    fields: html`
-      ${details({
-        Status: statusOf(workflow),
-        Progress: progressOf(workflow),
-        Arguments: html`<code>${argumentsPreview(workflow)}</code>`,
-        'Expected type': type ? html`<code>${type.name}</code>` : 'any',
-      })}
-      ${type?.schema && html`<details><summary class="note">JSON Schema</summary>
-        <pre class="call" tabindex="0">${JSON.stringify(type.schema, null, 2)}</pre></details>`}
-      ${type?.schema?.type === 'boolean'
-        ? booleanField(value ?? true)
-        : valueField(value !== undefined ? value : type ? exampleOf(type.schema) : true)}
-      ${field('On behalf of', 'by', by, 'optional')}`,
-    error: reason && `Dropped: ${reason}`,
-    check: checkValue,
-    commands: (values) => [command(values)],
-    submit: 'Send signal',
-  })
+const DELIVERED = {
+  consumed: (name, { id }) => `${name} sent: ${id} has consumed it`,
+  unread: (name, { id }) => `${name} is stored, but ${id} has not read it yet. It may still be dropped`,
+  pending: (name, { id }) => `${id} has consumed ${name}, but has not answered yet`,
+  replied: (name, { id, reply = null }) =>
+    `${name} sent: ${id} has replied ${JSON.stringify(reply).slice(0, MAX_VALUE)}`,
+  unanswered: (name, { id, reason }) => `${id} has consumed ${name}, but there is no reply: ${reason}`,
+  stalled: (name, { reason }) => `${name} is stored, but ${reason}`,
 }
 
-// Asks again if the signal was dropped and the workflow still waits for one.
-export async function sendSignal(workflow, name, last = {}) {
+function outcomeOf(name, delivery) {
+  const { id, state: fate, reason } = delivery
+  if (fate in DELIVERED) return DELIVERED[fate](name, delivery)
+  if (['dropped', 'rejected', 'conflict'].includes(fate)) throw refusal(`${name} was ${fate}: ${reason}`, 'value')
+  const detail = `${name} is stored, but whether ${id} has consumed it is unknown`
+  throw new ApiError({ code: 'outcome_unknown', detail })
+}
+
+// Neither answer is chosen in advance.
+const BOOLEAN_FIELD = html`<fieldset><legend class="sr-only">Value</legend>
+  <label><input type="radio" name="value" value="true" required>Yes (true)</label>
+  <label><input type="radio" name="value" value="false">No (false)</label></fieldset>`
+
+function fieldsOf(workflow, name) {
+  const { types = {} } = workflow.waits ?? {}
+  const type = Object.hasOwn(types, name) && types[name]
+  return html`
+    ${details({
+      Status: statusOf(workflow),
+      Progress: progressOf(workflow),
+      Arguments: html`<code>${argumentsPreview(workflow)}</code>`,
+      'Expected type': type ? html`<code>${type.name}</code>` : 'any',
+    })}
+    ${type?.schema && html`<details><summary class="note">JSON Schema</summary>
+      <pre class="call" tabindex="0">${JSON.stringify(type.schema, null, 2)}</pre></details>`}
+    ${type?.schema?.type === 'boolean' ? BOOLEAN_FIELD : valueField(type ? exampleOf(type.schema) : true)}
+    ${field('On behalf of', 'by', '', 'optional')}`
+}
+
+const openWait = ({ signal_waits: waits = [] }, name) =>
+  waits.findLast(({ names, state: fate }) => fate === 'open' && names.includes(name))
+
+// Returns the workflow as it is now, if it is still at the wait that was shown, and nobody has answered that.
+// Its version alone does not tell, because a child or a timer changes it too. A list shows no waits, only `modified`.
+async function atSameWait(shown, name) {
+  const current = await workflowOf(shown.id) ?? {}
+  const [wait, shownWait] = [openWait(current, name), openWait(shown, name)]
+  const isSame = current.version === shown.version
+    || (shownWait ? wait?.started === shownWait.started : wait?.started <= shown.modified)
+  const answer = current.signals?.find((signal) =>
+    signal.state === 'unread' && (wait?.names ?? [name]).includes(signal.name))
+  if (answer) throw refusal(`the workflow has moved on: ${personOf(answer)} has already sent ${answer.name}`)
+  if (!isSame) throw refusal('the workflow has moved on since the page showed it. Look at it again')
+  return current
+}
+
+// An action (perform.js). The node refuses the signal if the workflow changes between the check and the write.
+export async function sendSignal(listed, name) {
+  const workflow = await atSameWait(listed, name)
   const { id } = workflow
-  const command = (values) => line('raftq send', [id, name, valueOf(values)],
-    `${values.get('by') && `--by ${shellQuote(values.get('by'))} `}--wait ${WAIT_MS / 1000}s`)
-  const form = await prompt(workflow, name, command, last)
-  if (!form) return
-  const signal = { value: parse(form.get('value')), by: form.get('by') }
-  const send = () => change('POST', '/v1/workflows/signal', {
-    id, name, ...signal, wait_ms: WAIT_MS, claimant: claimant.name,
-  })
-  progress({ total: 1, canStop: false }).add(0, `Waiting for ${id} to read ${name}…`)
-  const response = await runAction(send, (delivery) => outcomeOf(name, delivery), command(form))
-  const current = response?.accepted === false && await workflowOf(id).catch(() => null)
-  if (current?.waits?.signals?.includes(name)) await sendSignal(current, name, { ...signal, reason: response.reason })
+  return {
+    dialog: {
+      title: `Send ${name} to ${workflow.key || id}`,
+      message: 'The journal records you as the sender. A signal cannot be taken back.',
+      fields: fieldsOf(workflow, name),
+      submit: 'Send signal',
+    },
+    commands: (form) => [line('raftq send', [id, name, valueTextIn(form) || 'VALUE'], `${
+      textIn(form, 'by') && `--by ${shellQuote(textIn(form, 'by'))} `
+    }--if-version ${workflow.version} --wait ${WAIT_MS / 1000}s`)],
+    async run({ form, write }) {
+      const signal = { id, name, value: valueIn(form), by: textIn(form, 'by'), wait_ms: WAIT_MS }
+      const { version } = await atSameWait(workflow, name)
+      return outcomeOf(name, await write('/v1/workflows/signal', byUser({ ...signal, version })))
+    },
+  }
 }

@@ -5,7 +5,7 @@ import {
 } from './format.js'
 import { icon, state } from './icons.js'
 import { details } from './components.js'
-import { parse } from './api.js'
+import { parse } from './json.js'
 import { now } from './cluster.js'
 import { taskPage } from './routes.js'
 import { isConsumed, personOf, time, timelineRows, WORK } from './steps.js'

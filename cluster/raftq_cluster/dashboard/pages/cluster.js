@@ -1,11 +1,10 @@
 // Cluster: the leader, fault tolerance, each node's health and place in the log, and operator actions.
 import { html } from '../lib/html.js'
-import { exact, formatDuration, shellQuote, size } from '../lib/format.js'
+import { exact, formatDuration, size } from '../lib/format.js'
 import { icon } from '../lib/icons.js'
 import { button, notice, pageHeader, section, stat, table } from '../lib/components.js'
-import { openDialog } from '../lib/dialog.js'
-import { progress, runAction } from '../lib/progress.js'
-import { ApiError, change, download, get } from '../lib/api.js'
+import { get } from '../lib/api.js'
+import { addNode, backUp, transferLeadership, verifyReplicas } from '../lib/cluster-actions.js'
 import { faultTolerance, members, tolerableFailures } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
 import { Page } from '../lib/page.js'
@@ -15,7 +14,6 @@ const COLUMNS = [
   ['Version', 'n wide'], ['HTTP', 'n wide'],
 ]
 const ALL = 'admin:*'
-const REVOKE_MS = 60_000 // time for the browser to save the file
 const STORAGE = { raft: 'Raft log', postgres: 'PostgreSQL', memory: 'memory' }
 
 // Why a node is not healthy, or ''.
@@ -102,6 +100,12 @@ class Cluster extends Page {
   isPublic = true
   isPolled = true
   reportsLeader = true
+  actions = {
+    backUp,
+    transfer: () => transferLeadership(this.data),
+    verify: verifyReplicas,
+    add: () => addNode(this.data),
+  }
 
   async load() {
     const [cluster, { problems }] = await Promise.all([members(), get('/v1/problems')])
@@ -139,84 +143,6 @@ class Cluster extends Page {
         <dt>Storage</dt><dd>${STORAGE[cluster.backend]}</dd>
         <dt>Durability</dt><dd>${cluster.durability}</dd>
       </dl>`
-  }
-
-  async transfer() {
-    const followers = this.data.members.filter(({ role }) => role === 'follower')
-    const form = await openDialog({
-      title: 'Transfer leadership',
-      message: 'Requests are delayed briefly during the transfer, but do not fail.',
-      fields: html`<label class="field">New leader<select name="to">
-        ${followers.map(({ id }) => html`<option>${id}</option>`)}</select></label>`,
-      commands: (values) => [`raftq cluster transfer ${shellQuote(values.get('to'))}`],
-      submit: 'Transfer',
-    })
-    if (!form) return
-    const to = form.get('to')
-    const request = () => change('POST', '/v1/cluster/transfer', { to })
-    await runAction(request, ({ leader }) => `${leader} is now the leader`, `raftq cluster transfer ${shellQuote(to)}`)
-    await this.refresh()
-  }
-
-  async backUp() {
-    const name = `raftq-${new Date().toISOString().slice(0, 10)}.export`
-    const command = `raftq export ${name}`
-    const form = await openDialog({
-      title: 'Download a backup',
-      message: `Exports a consistent snapshot of all tasks, docs and settings while the cluster keeps serving. Store the
-        file securely: it contains all task values.`,
-      commands: () => [command],
-      submit: 'Download',
-    })
-    if (!form) return
-    const toast = progress({ total: 1, done: (n) => (n ? `${name} is complete` : 'Backup not completed'), command })
-    try {
-      const file = await download('/v1/backup', (bytes) => {
-        toast.add(0, `${size(bytes)} downloaded`)
-        return !toast.isStopped
-      })
-      const link = Object.assign(document.createElement('a'), { href: URL.createObjectURL(file), download: name })
-      link.click()
-      setTimeout(() => URL.revokeObjectURL(link.href), REVOKE_MS)
-      toast.add(1)
-      toast.end()
-    } catch (error) {
-      if (!(error instanceof ApiError)) throw error
-      toast.end(toast.isStopped ? '' : `${error.message}.`)
-    }
-  }
-
-  async verify() {
-    const form = await openDialog({
-      title: 'Verify replicas',
-      message: `Each node hashes its state at the same log index while it keeps serving. This takes seconds for
-        a million tasks. A node that has diverged shuts down.`,
-      commands: () => ['raftq cluster verify'],
-      submit: 'Verify',
-    })
-    if (!form) return
-    const digests = async () => {
-      let found = await change('POST', '/v1/cluster/verify', {})
-      while (found.members.some(({ state }) => state === 'pending')) {
-        found = await change('POST', '/v1/cluster/verify', { entry: found.entry })
-      }
-      return found
-    }
-    await runAction(digests, ({ entry, members: all }) => (all.every(({ state }) => state === 'same')
-      ? `${all.length === 1 ? 'The node is' : 'All replicas are'} consistent at log index ${exact(entry)}`
-      : all.map(({ id, state }) => `${id}: ${state}`).join(', ')), 'raftq cluster verify')
-  }
-
-  add() {
-    const [{ peer }] = this.data.members
-    return openDialog({
-      title: 'Add node',
-      message: 'Run this on the new machine. The node catches up as a learner, then becomes a voter.',
-      commands: () => [`raftqd --node-id NAME --join ${peer} --peer HOST:PORT`],
-      fields: html`<p class="note">On another machine it also requires certificates, like the other nodes. Three or four
-        nodes tolerate one failure; five tolerate two.</p>`,
-      submit: 'Done',
-    })
   }
 }
 

@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { ago, exact, formatTime, parseError, tasks, valuePreview } from '../lib/format.js'
 import { button, inGroup, pageHeader, section, table } from '../lib/components.js'
-import { move, remove, requeueTasks } from '../lib/bulk.js'
+import { moveTasks, removeTasks, requeueTasks } from '../lib/bulk.js'
 import '../lib/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
@@ -40,6 +40,13 @@ const row = (task) => html`
 
 class ErrorPage extends Page {
   intervalMs = 10_000 // the request scans many tasks and events
+  actions = {
+    requeue: () => requeueTasks(this.selected),
+    move: () => moveTasks(this.selected),
+    delete: () => removeTasks(this.selected),
+  }
+
+  get selected() { return [{ ...this.data.group, group: this.group }] }
 
   async load() {
     const [queue, error] = [this.params.get('queue'), this.params.get('error')]
@@ -108,15 +115,6 @@ class ErrorPage extends Page {
     const [newest] = this.data.list ?? []
     if (traceback && newest) traceback.text = parseError(newest.err).traceback || newest.err
   }
-
-  async perform(action) {
-    await action([{ ...this.data.group, group: this.group }])
-    await this.refresh()
-  }
-
-  requeue() { return this.perform(requeueTasks) }
-  move() { return this.perform(move) }
-  delete() { return this.perform(remove) }
 }
 
 customElements.define('rq-error', ErrorPage)

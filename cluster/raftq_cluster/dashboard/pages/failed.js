@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { ago, clock, exact, tasks } from '../lib/format.js'
 import { button, groupFilter, inGroup, pageHeader, section, table } from '../lib/components.js'
-import { move, remove, requeueRetrying, requeueTasks } from '../lib/bulk.js'
+import { moveTasks, removeTasks, requeueRetrying, requeueTasks } from '../lib/bulk.js'
 import { now } from '../lib/cluster.js'
 import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } from '../lib/failures.js'
 import { errorPage, failedPage, queuePage } from '../lib/routes.js'
@@ -74,6 +74,12 @@ const sum = (groups) => groups.reduce((total, group) => total + group.tasks, 0)
 class Failed extends Page {
   query = ''
   ids = new Set()
+  actions = {
+    requeue: () => requeueTasks(this.selected),
+    move: () => moveTasks(this.selected),
+    delete: () => removeTasks(this.selected),
+    requeueRetrying: (id) => requeueRetrying(this.data.retried.find((group) => idOf(group) === id)),
+  }
 
   connectedCallback() {
     this.addEventListener('change', ({ target }) => target.type === 'checkbox' && this.select(target))
@@ -92,15 +98,15 @@ class Failed extends Page {
     this.rerender()
   }
 
-  get selected() { return this.data.groups.filter((group) => this.ids.has(idOf(group))) }
+  get matching() { return this.data.groups.filter((group) => idOf(group).toLowerCase().includes(this.query)) }
+  get selected() { return this.matching.slice(0, MAX_ROWS).filter((group) => this.ids.has(idOf(group))) }
 
   view({ groups, retried }) {
     const header = pageHeader({ title: 'Failed tasks', message: summary(groups, this.group) })
     if (!groups.length) {
       return html`${header}${(this.group || retried.length > 0) && groupFilter(this.group)}${retryingSection(retried)}`
     }
-    const shown = groups.filter((group) => idOf(group).toLowerCase().includes(this.query))
-    const { selected } = this
+    const { matching: shown, selected } = this
     const requires = (of) => selected.map(of).join(' ')
     return html`
       ${header}
@@ -118,6 +124,7 @@ class Failed extends Page {
   }
 
   afterRender() {
+    this.ids = new Set(this.selected.map(idOf)) // an error that has left the page is no longer selected
     const boxes = [...this.querySelectorAll('tbody input')]
     for (const box of boxes) box.checked = this.ids.has(box.value)
     const top = this.querySelector('.all')
@@ -132,21 +139,6 @@ class Failed extends Page {
     for (const { value } of boxes) this.ids[target.checked ? 'add' : 'delete'](value)
     this.rerender()
   }
-
-  async perform(action) {
-    await action(this.selected)
-    this.ids.clear()
-    await this.refresh()
-  }
-
-  async requeueRetrying({ value }) {
-    await requeueRetrying(this.data.retried.find((group) => idOf(group) === value))
-    await this.refresh()
-  }
-
-  requeue() { return this.perform(requeueTasks) }
-  move() { return this.perform(move) }
-  delete() { return this.perform(remove) }
 }
 
 customElements.define('rq-failed', Failed)

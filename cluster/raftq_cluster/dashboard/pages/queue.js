@@ -1,17 +1,15 @@
 // Queue: throughput, latency, tasks, settings and actions.
 import { html } from '../lib/html.js'
 import {
-  ago, count, exact, formatDuration, formatElapsed, line, parseDuration, parseError, shellQuote, tasks, valuePreview,
+  ago, count, exact, formatDuration, formatElapsed, line, parseError, shellQuote, tasks, valuePreview,
   waiting, placeOf,
 } from '../lib/format.js'
 import { state } from '../lib/icons.js'
 import { button, empty, groupFilter, inGroup, pageHeader, table, waitReason } from '../lib/components.js'
-import { checkValue, field, openDialog, valueField, valueOf } from '../lib/dialog.js'
 import { requeueTasks } from '../lib/bulk.js'
-import { runAction } from '../lib/progress.js'
+import { addTask, changeGroup, editSettings, pauseQueue, resumeQueue, settingsFor } from '../lib/queue-actions.js'
 import '../lib/chart.js'
-import { change as send, claimant, configure, get, modify, parse, read, SHORT_VALUES } from '../lib/api.js'
-import { SETTINGS } from '../lib/queue-settings.js'
+import { get, read, SHORT_VALUES } from '../lib/api.js'
 import { series as seriesOf } from '../lib/series.js'
 import { now, queueOf } from '../lib/cluster.js'
 import { requeuePermissions } from '../lib/failures.js'
@@ -153,26 +151,20 @@ const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
 const changed = ({ kind, queue, by, at }, name) => html`
   ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
 
-// Only SQS queues, /sqs/NAME, have a retention.
-const settingsFor = (name) => SETTINGS.filter((each) => each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name))
-
-// The arguments of `raftq queues` that save these settings.
-function setting(name, form) {
-  const args = SETTINGS.filter((each) => form.get(each.name))
-    .map((each) => `${each.flag} ${shellQuote(form.get(each.name))}`)
-  return line('set', [name], args.join(' ') || '--clear')
-}
-
-const PARSERS = {
-  duration: parseDuration, retention: (text) => (text === 'off' ? 0 : parseDuration(text)), count: Number,
-}
-const settingValue = (form, { name: key, kind }) => (PARSERS[kind] ?? String)(form.get(key) || '0')
-
 class Queue extends Page {
   query = ''
   name = baseQueue(this.params.get('name') ?? '')
   cursor = this.params.get('cursor') || undefined
   failures = { queue: deadLetterQueue(this.name), origin: this.name }
+  actions = {
+    requeue: () => requeueTasks([{ queue: this.failures.queue, group: this.group }]),
+    pause: () => pauseQueue(this.data.stats),
+    resume: () => resumeQueue(this.name),
+    pauseGroup: () => changeGroup('pause', this.name, this.group),
+    resumeGroup: () => changeGroup('resume', this.name, this.group),
+    add: () => addTask(this.name, this.data.list[0]?.value ?? this.data.list[0]?.arguments ?? {}),
+    editSettings: () => editSettings(this.name, this.data.settings),
+  }
 
   onSearch(_lowerCase, query) {
     this.query = query
@@ -297,100 +289,6 @@ class Queue extends Page {
   }
 
   afterRender() { this.querySelector('rq-chart').series = this.data.series }
-
-  // An undefined field is removed; omitted fields are unchanged.
-  async updateSettings(fields, verb, message) {
-    const change = { pattern: this.name, ...fields, only: Object.keys(fields) }
-    await runAction(() => configure(change), message, `raftq queues ${verb}`)
-    await this.refresh()
-  }
-
-  async requeue() {
-    await requeueTasks([{ queue: this.failures.queue, group: this.group }])
-    await this.refresh()
-  }
-
-  pauseGroup() { return this.changeGroup('pause') }
-  resumeGroup() { return this.changeGroup('resume') }
-
-  async changeGroup(verb) {
-    const { name: queue, group } = this
-    await runAction(() => send('POST', `/v1/groups/${verb}`, { queue, group, claimant: claimant.name }),
-      `Group ${group} ${verb}d in ${queue}`, line(`raftq queues ${verb}`, [queue], `--group ${shellQuote(group)}`))
-    await this.refresh()
-  }
-
-  async pause() {
-    const { name, data: { stats } } = this
-    const form = await openDialog({
-      title: `Pause ${name}?`,
-      message: `Running tasks (${exact(stats.running)}) can finish. Waiting tasks (${exact(stats.waiting)}) and new ones
-        are not claimed until the queue is resumed.`,
-      commands: () => [line('raftq queues pause', [name])],
-      submit: 'Pause',
-    })
-    if (form) await this.updateSettings({ paused: true }, line('pause', [name]), `${name} paused`)
-  }
-
-  // Like `raftq queues resume`: `false` would override a later pause of a prefix, so it is stored only to override one.
-  async resume() {
-    const { name } = this
-    const { settings } = await read('/v1/settings')
-    const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
-    await this.updateSettings({ paused: above?.value ? false : undefined }, line('resume', [name]), `${name} resumed`)
-  }
-
-  async add() {
-    const { name, data: { list: [example] } } = this
-    const put = (values) => line('raftq task put', [name, valueOf(values)],
-      values.get('delay') && `--delay ${shellQuote(values.get('delay'))}`)
-    const form = await openDialog({
-      title: 'Add task',
-      message: `Inserts a task into ${name}.`,
-      fields: [
-        valueField(example?.value ?? example?.arguments ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h'),
-      ],
-      check: (values) => checkValue(values)
-        || (Number.isNaN(parseDuration(values.get('delay') || '0')) && 'Delay: enter a duration such as 30s or 1h30m.'),
-      commands: (values) => [put(values)],
-      submit: 'Add',
-    })
-    if (!form) return
-    const value = parse(form.get('value'))
-    const delay = parseDuration(form.get('delay') || '0')
-    const insert = { queue: name, value, ...(delay && { delay_ms: delay }) }
-    await runAction(() => modify({ inserts: [insert] }), ({ inserted: [task] }) => `${task.id} added`, put(form))
-    await this.refresh()
-  }
-
-  async editSettings() {
-    const { name, data: { settings } } = this
-    const own = settings.find(({ pattern }) => pattern === name) ?? {}
-    // Pausing has its own button, and code sets batch_per_group.
-    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch')
-    const text = (value, key) =>
-      (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
-    const form = await openDialog({
-      title: `Settings for ${name}`,
-      message: 'Empty fields inherit from a matching prefix, or use the default.',
-      fields: shown.map(({ name: key, title, kind, choices, effect }) => (choices.length ? html`
-        <label class="field">${title}<select name="${key}">${['', ...choices].map((option) => html`
-          <option ${(own[key] ?? '') === option && html`selected`}>${option}</option>`)}
-        </select></label>` : field(title, key, text(own[key], key), effect))),
-      check: (values) => shown.filter((each) => Number.isNaN(settingValue(values, each)))
-        .map(({ title, kind }) =>
-          `${title}: enter ${kind === 'count' ? 'a number' : 'a duration such as 30s or 1h30m'}.`)[0],
-      commands: (values) => [`raftq queues ${setting(name, values)}`],
-      submit: 'Save',
-    })
-    if (!form) return
-    // A setting that stays empty is not named, because a new one is refused until an upgrade is finalized.
-    const named = shown.filter((each) => form.get(each.name) || each.name in own)
-    if (!named.length) return
-    const fields = Object.fromEntries(named.map((each) =>
-      [each.name, form.get(each.name) ? settingValue(form, each) : undefined]))
-    await this.updateSettings(fields, setting(name, form), `Settings for ${name} saved`)
-  }
 }
 
 // hasGrown: whether more tasks wait than at the previous refresh. The last minute's sums alone would also call a

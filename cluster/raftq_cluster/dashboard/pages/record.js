@@ -1,14 +1,13 @@
 // One record of the job history: its outcome, arguments, steps, signals and attempts.
 import { html } from '../lib/html.js'
-import { exact, formatElapsed, formatTime, indentedJson, parseError, shellQuote, placeOf } from '../lib/format.js'
+import { exact, formatElapsed, formatTime, indentedJson, line, parseError, shellQuote, placeOf } from '../lib/format.js'
 import { queue as queueName, state } from '../lib/icons.js'
-import { button, details, pageHeader, section, table } from '../lib/components.js'
-import { openDialog } from '../lib/dialog.js'
-import { runAction } from '../lib/progress.js'
-import { rerun } from '../lib/actions.js'
-import { ApiError } from '../lib/api.js'
+import { button, details, notice, pageHeader, section, table } from '../lib/components.js'
+import { rerun } from '../lib/verbs.js'
+import { ApiError, preview, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
+import { hasEnded } from '../lib/model.js'
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
 import { repeatedStepsMessage, time } from '../lib/steps.js'
 import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '../lib/workflows.js'
@@ -96,14 +95,68 @@ function summary(record) {
   return html`${stateMark(record)} ${time(record.ended)}, ${parts.filter(Boolean).join(', ')}.`
 }
 
+// The job of a record, if it is still stored.
+async function storedJob({ id, created }) {
+  const { tasks: [task] } = await read('/v1/tasks', { id, omit_values: true })
+  return task?.created === created ? task : null
+}
+
+// Why the node would refuse a rerun, if the record suggests that it might.
+const rerunRefusal = ({ id, cursor, truncated, parents }) => (truncated || parents)
+  && preview('/v1/rerun', { id, record: cursor }).then(() => '', ({ code, message }) => code === 'invalid' && message)
+
+// Whether the job itself can still run, so that a rerun could do its work twice.
+const isOpen = (task) => !!task && !hasEnded(task)
+
+function buttonsOf({ record, task, refusal }) {
+  const kind = record.is_workflow ? 'workflow' : 'job'
+  const label = isOpen(task) && task.state === 'failed'
+    ? `Open the ${kind} to requeue${record.is_workflow ? ' or fork' : ''} it`
+    : `Open the ${kind}`
+  return [
+    task && html`<a class="button ${isOpen(task) && 'primary'}" href="${taskPage(task.id)}">${label}</a>`,
+    !refusal && !(record.is_workflow && isOpen(task))
+      && button('rerun', 'Rerun', { key: 'r', requires: `insert:${record.queue}` }),
+  ]
+}
+
+const rerunRecord = ({ record, task }) => ({
+  dialog: {
+    title: `Rerun ${functionOf(record)}?`,
+    message: (record.steps?.length > 0
+      ? `This starts a new workflow. ${repeatedStepsMessage(record.steps, 1)}`
+      : 'This enqueues a new job with the arguments of this record. It repeats all of the work.')
+      + (isOpen(task) ? ` The original is still stored (${task.state}), and can run too.` : ''),
+    submit: 'Rerun',
+  },
+  commands: () => [line('raftq rerun', [record.id], `--record ${shellQuote(record.cursor)}`)],
+  async run(run) {
+    const id = await rerun(run.write, record.id, { record: record.cursor })
+    run.nextPage = taskPage(id)
+    return `Enqueued as ${id}`
+  },
+})
+
 class Record extends Page {
   jobId = this.params.get('id') ?? ''
+  actions = { rerun: () => rerunRecord(this.data) }
+
+  // A cursor begins with the time at which its record ended.
+  async recordAt(at, newest) {
+    const isThere = ({ cursor }) => cursor === at
+    const until = parseInt(at, 10) + 1
+    return newest.find(isThere) ?? (await searchHistory({ id: this.jobId, until }, MAX_RECORDS)).records.find(isThere)
+  }
 
   async load() {
     const { records } = this.jobId ? await searchHistory({ id: this.jobId }, MAX_RECORDS) : { records: [] }
-    const record = records.find(({ cursor }) => cursor === this.params.get('at')) ?? records[0]
-    if (!record) throw new ApiError({ code: 'not_found', detail: `The history has no record of ${this.jobId}` })
-    return { record, others: records.filter((other) => other !== record) }
+    const at = this.params.get('at')
+    const record = at && records.length ? await this.recordAt(at, records) : records[0]
+    if (!record) {
+      throw new ApiError({ code: 'not_found', detail: `The history has no ${at ? 'such ' : ''}record of ${this.jobId}` })
+    }
+    const [task, refusal] = await Promise.all([storedJob(record), rerunRefusal(record)])
+    return { record, task, refusal, others: records.filter((other) => other !== record) }
   }
 
   notFound({ message }) {
@@ -113,7 +166,7 @@ class Record extends Page {
     })
   }
 
-  view({ record, others }) {
+  view({ record, task, refusal, others }) {
     return html`
       ${pageHeader({
         breadcrumb: record.is_workflow
@@ -122,8 +175,9 @@ class Record extends Page {
           <a href="${historyPage({ path: record.queue })}">${record.queue}</a>`,
         title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),
-        actions: button('rerun', 'Rerun', { key: 'r', requires: `insert:${record.queue}` }),
+        actions: buttonsOf({ record, task, refusal }),
       })}
+      ${refusal && html`<div class="notices">${notice('warning', 'No rerun', `${refusal}.`)}</div>`}
       ${record.is_workflow ? this.workflowView(record, others) : this.jobView(record, others)}`
   }
 
@@ -140,7 +194,7 @@ class Record extends Page {
         <aside class="section" aria-label="Details">
           ${jobDetails(record, others)}
           <h3>CLI equivalent</h3>
-          <rq-command line="${this.command('')}"></rq-command>
+          <rq-command line="${this.command}"></rq-command>
         </aside>
       </div>`
   }
@@ -155,7 +209,7 @@ class Record extends Page {
       ${logsSection(record.attempts, record.attempts && record.error, record)}
       <div class="halves"><div>${contents('Arguments', record, 'value')}</div><div>${resultOf(record)}</div></div>
       ${attemptsSection(record, record.attempts?.filter(({ outcome }) => outcome === 'expired') ?? [])}
-      <div class="section"><rq-command line="${this.command('')}"></rq-command></div>`
+      <div class="section"><rq-command line="${this.command}"></rq-command></div>`
   }
 
   afterRender() {
@@ -167,23 +221,7 @@ class Record extends Page {
     if (record.is_workflow) this.selectMenu('workflows')
   }
 
-  command(options) { return `raftq history --id ${shellQuote(this.jobId)} ${options}`.trim() }
-
-  async rerun() {
-    const { record } = this.data
-    const command = `raftq rerun ${shellQuote(record.id)}`
-    const confirmed = await openDialog({
-      title: `Rerun ${functionOf(record)}?`,
-      message: record.steps?.length > 0
-        ? `This starts a new workflow. ${repeatedStepsMessage(record.steps, 1)}`
-        : 'This enqueues a new job with the same arguments. It repeats all of the work.',
-      commands: () => [command],
-      submit: 'Rerun',
-    })
-    if (!confirmed) return
-    const job = await runAction(() => rerun(record.id), ({ id }) => `Enqueued as ${id}`, command)
-    if (job) location.href = taskPage(job.id)
-  }
+  get command() { return `raftq history --id ${shellQuote(this.jobId)}` }
 }
 
 customElements.define('rq-record', Record)

@@ -3,11 +3,12 @@ import { html } from '../lib/html.js'
 import { formatDuration, formatTime, zone } from '../lib/format.js'
 import { state } from '../lib/icons.js'
 import { details, notice, pageHeader, section, table } from '../lib/components.js'
-import { openDialog } from '../lib/dialog.js'
 import { get } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { durationOf, headlineOf, recordsOrNone } from '../lib/history.js'
-import { act, actionButton, commandOf, isCron, nameOf, nextRun, timesOf, withHolds } from '../lib/schedules.js'
+import {
+  actionButton, commandOf, isCron, nameOf, nextRun, scheduleAction, timesOf, withHolds,
+} from '../lib/schedules.js'
 import { queuePage, recordPage, schedulesPage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -39,6 +40,8 @@ const definition = (each) => details({
 
 class Schedule extends Page {
   address = { queue: this.params.get('queue') ?? '', key: this.params.get('key') ?? '' }
+  actions = Object.fromEntries(['trigger', 'pause', 'resume', 'delete']
+    .map((verb) => [verb, () => scheduleAction(verb, this.data.schedule)]))
 
   async load() {
     const { queue, key } = this.address
@@ -78,19 +81,6 @@ class Schedule extends Page {
           <rq-command line="${commandOf('get', each.queue, each.key)}"></rq-command>
         </aside>
       </div>`
-  }
-
-  async act({ value }) {
-    const [verb, queue, key] = JSON.parse(value)
-    if (verb !== 'delete') return act(verb, queue, key).then(() => this.refresh())
-    const message = key
-      ? 'Runs that are already enqueued are kept.'
-      : 'Its workers declare it again within a minute. Pause it, or remove it from the code.'
-    const dialog = {
-      title: `Delete ${nameOf(this.address)}?`, message, commands: () => [commandOf(verb, queue, key)],
-      submit: 'Delete', danger: true,
-    }
-    if (await openDialog(dialog) && await act(verb, queue, key)) location.href = schedulesPage({})
   }
 }
 

@@ -6,7 +6,9 @@ import { empty, groupField, pageHeader, searchForm, table } from '../lib/compone
 import { get, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { headlineOf, recordsOrNone } from '../lib/history.js'
-import { act, actionButton, isCron, isOverdue, nameOf, nextRun, timesOf, withHolds } from '../lib/schedules.js'
+import {
+  actionButton, addressOf, isCron, isOverdue, nameOf, nextRun, scheduleAction, timesOf, withHolds,
+} from '../lib/schedules.js'
 import { runs, RUNS } from '../lib/sparklines.js'
 import { schedulePage, schedulesPage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
@@ -68,6 +70,8 @@ function summary(all, isPart) {
 class Schedules extends Page {
   filters = Object.fromEntries([...this.params].filter(([name, value]) => value && name in FILTERS))
   cursor = this.params.get('cursor') ?? undefined
+  actions = Object.fromEntries(['trigger', 'pause', 'resume'].map((verb) =>
+    [verb, (address) => scheduleAction(verb, this.data.all.find((each) => addressOf(each) === address))]))
 
   connectedCallback() {
     super.connectedCallback()
@@ -96,8 +100,6 @@ class Schedules extends Page {
       ${next && html`<p class="foot"><a class="button"
         href="${schedulesPage({ ...this.filters, cursor: next })}">Next page</a></p>`}`
   }
-
-  act({ value }) { return act(...JSON.parse(value)).then(() => this.refresh()) }
 }
 
 customElements.define('rq-schedules', Schedules)

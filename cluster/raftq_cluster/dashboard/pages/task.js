@@ -6,14 +6,11 @@ import {
 } from '../lib/format.js'
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
-import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
-import { cancel, describe, requeue, rerun } from '../lib/actions.js'
-import { move, remove, requeueTasks } from '../lib/bulk.js'
-import { runAction } from '../lib/progress.js'
+import { cancelTask, deleteTask, editTask, moveTask, requeueTask, rerunTask } from '../lib/task-actions.js'
 import '../lib/output.js'
 import '../lib/traceback.js'
 import '../lib/timeline.js'
-import { get, modify, parse, read } from '../lib/api.js'
+import { get, read } from '../lib/api.js'
 import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
@@ -25,8 +22,8 @@ import { recordsOrNone } from '../lib/history.js'
 import { sendSignal } from '../lib/signals.js'
 import { progressOf, statusOf, workflowOf } from '../lib/workflow-list.js'
 import {
-  cancelWorkflow, confirmRequeue, fork, signalsOf, stuckNotice,
-  timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
+  cancelWorkflow, forkWorkflow, resumeWorkflow, signalsOf, stuckNotice,
+  timelineSection, workflowBreadcrumb, workflowButtons, workflowFacts,
 } from '../lib/workflows.js'
 import { attemptsOfTask, logsSection } from '../lib/logs.js'
 import { Page } from '../lib/page.js'
@@ -168,6 +165,18 @@ class Task extends Page {
   isRaw = false
   taskId = this.params.get('id') ?? ''
   address = `/v1/tasks/${encodeURIComponent(this.taskId)}`
+  actions = {
+    requeue: () => requeueTask(this.data.task),
+    edit: () => editTask(this.data.task),
+    move: () => moveTask(this.data.task),
+    cancel: () => cancelTask(this.data.task),
+    delete: () => deleteTask(this.data.task),
+    rerun: () => rerunTask(this.data.task),
+    signal: (value) => sendSignal(this.data.workflow, JSON.parse(value)[1]),
+    resume: () => resumeWorkflow(this.data.workflow),
+    fork: () => forkWorkflow(this.data.workflow),
+    cancelWorkflow: () => cancelWorkflow(this.data.workflow),
+  }
 
   // The request scans all events, so it is cached per version.
   async historyOf({ version }) {
@@ -250,7 +259,7 @@ class Task extends Page {
         title: titleOf(name, task.id),
         message: html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${
           SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
-        actions: this.actionsFor(state, task, base),
+        actions: this.buttonsFor(state, task, base),
       })}
       <div class="two job">
         <div>
@@ -284,7 +293,7 @@ class Task extends Page {
         breadcrumb: workflowBreadcrumb(base),
         title: titleOf(name, workflow.key || task.id),
         message: html`${statusOf(workflow)}${why}`,
-        actions: workflowActions(workflow, task),
+        actions: workflowButtons(workflow, task),
       })}
       <div>
         ${isStuck && stuckNotice(workflow, reason)}
@@ -329,7 +338,7 @@ class Task extends Page {
     if (workflow) this.selectMenu('workflows')
   }
 
-  actionsFor(state, { queue, value, key, cancelled }, base) {
+  buttonsFor(state, { queue, value, key, cancelled }, base) {
     if (this.data.task.kind === 'workflow') return [] // its journal cannot be read now, or not with this token
     const back = `delete:${queue} insert:${base}`
     const editing = state === 'failed' ? `change:${queue} ${back}` : `change:${queue}`
@@ -365,77 +374,6 @@ class Task extends Page {
   toggleRaw() {
     this.isRaw = !this.isRaw
     this.rerender()
-  }
-
-  async perform(pending) {
-    await pending
-    await this.refresh()
-  }
-
-  requeue() { return this.perform(requeueTasks([{ ids: [this.taskId] }])) }
-  move() { return this.perform(move([{ ids: [this.taskId] }])) }
-
-  delete() { return this.perform(remove([{ ids: [this.taskId] }])) }
-
-  signal({ value }) { return this.perform(sendSignal(this.data.workflow, JSON.parse(value)[1])) }
-  cancelWorkflow() { return this.perform(cancelWorkflow(this.data.workflow)) }
-  fork() { return fork(this.data.workflow) }
-
-  async resume() {
-    if (await confirmRequeue(this.data.workflow)) await this.requeue()
-  }
-
-  rerun() {
-    const { id } = this.data.task
-    return this.perform(runAction(() => rerun(id), (job) => `${job.id} enqueued with the same value`,
-      `raftq rerun ${shellQuote(id)}`))
-  }
-
-  async cancel() {
-    const { task, state } = this.data
-    const { id } = task
-    const running =
-      `${placeOf(task.claimant)} stops the task at its next lease renewal. Its side effects are not rolled back. `
-    const form = await openDialog({
-      title: `Cancel ${id}?`,
-      message: `${state === 'running' ? running : ''}Tasks that need its success are cancelled too.`,
-      commands: () => [line('raftq cancel', [id])],
-      submit: 'Cancel task',
-      danger: true,
-    })
-    if (!form) return
-    await this.perform(runAction(() => cancel([id]), ([result]) => describe(result), line('raftq cancel', [id])))
-  }
-
-  async edit() {
-    const { task, state, base } = this.data
-    const { id } = task
-    const isFailed = state === 'failed'
-    const command = (values) => {
-      const rest = JSON.stringify({ id, version: task.version }).slice(1, -1)
-      const save = `raftq task modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
-      return isFailed ? `${save} && ${line('raftq requeue', [id])}` : save
-    }
-    const effect = isFailed
-      ? `The task returns to ${base} with its attempt count reset.`
-      : 'The task stays in its queue.'
-    const { meta, validated } = task.job_header ?? {}
-    const form = await openDialog({
-      title: `Edit ${id}`,
-      message: effect + (meta ? ' Times keep their zones, and unset fields of models stay unset.' : '')
-        + (validated ? ' Arguments from its workflow are not validated again.' : ''),
-      fields: valueField(task.value),
-      check: checkValue,
-      commands: (values) => [command(values)],
-      submit: isFailed ? 'Save and requeue' : 'Save',
-    })
-    if (!form) return
-    const change = { id, version: task.version, value: parse(form.get('value')) }
-    const save = async () => {
-      await modify({ changes: [change] })
-      return isFailed ? describe((await requeue([id]))[0]) : `${id} updated`
-    }
-    await this.perform(runAction(save, (message) => message, command(form)))
   }
 }
 

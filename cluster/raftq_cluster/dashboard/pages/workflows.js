@@ -44,6 +44,12 @@ class Workflows extends Page {
   filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
     .map((name) => [name, this.params.get(name)]))
   cursor = this.params.get('cursor') ?? undefined
+  actions = {
+    signal: (value) => {
+      const [id, name] = JSON.parse(value)
+      return sendSignal(this.data.workflows.find((workflow) => workflow.id === id), name)
+    },
+  }
 
   connectedCallback() {
     super.connectedCallback()
@@ -92,12 +98,6 @@ class Workflows extends Page {
           href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
         <rq-command line="${commandOf(this.filters)}"></rq-command>
       </div>`
-  }
-
-  async signal({ value }) {
-    const [id, name] = JSON.parse(value)
-    await sendSignal(this.data.workflows.find((workflow) => workflow.id === id), name)
-    await this.refresh()
   }
 
   nothing(isFiltered, next, refusal) {
