@@ -7,6 +7,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftq.cli.times import rfc3339
+from raftq.cli.value_output import stored_value
 
 if TYPE_CHECKING:
     from msgspec import Struct
@@ -37,10 +38,16 @@ _OPTIONAL_TIME_FIELDS: Final = frozenset({"since", "ended_at", "claimed_at", "fi
 
 
 def document_of(row: "Struct") -> Document:
-    """Describe a row that has no user's value, such as a queue or a node: all of its fields, with formatted times."""
-    from msgspec import to_builtins
+    """Describe a row, such as a queue or a node: all of its fields, with formatted times."""
+    document: Document = _with_times(fields_document(row))
+    return document
 
-    document: Document = _with_times(to_builtins(row))
+
+def fields_document(row: "Struct") -> Document:
+    """Describe a row as the API does. The values of users in it stay JSON text."""
+    from msgspec import Raw, to_builtins
+
+    document: Document = to_builtins(row, builtin_types=(Raw,))
     return document
 
 
@@ -58,7 +65,8 @@ def task_document(task: "Task", *, with_value: bool = True) -> Document:
     optional = _optional_task_fields()
     document = doc_document(task, with_value=with_value and not task.value_size)
     if with_value:
-        document |= {"job_header": task.job_header, "result": task.result}
+        parts = {"job_header": task.job_header_json, "result": task.result_json}
+        document |= {name: text for name, text in parts.items() if text and bytes(text) != b"{}"}
     if task.value_size:
         document |= {"value_size": task.value_size, "value_start": task.value_start}
     return {
@@ -90,7 +98,7 @@ def doc_document(row: "Doc | Task", *, with_value: bool = True) -> Document:
     document = _fields(row, names)
     if not with_value:
         return document
-    value = row.value
+    value = stored_value(row)
     return document | (
         {"value_b64": _base64(value)} if isinstance(value, bytes) else {"value": value}
     )
@@ -112,7 +120,7 @@ def function_of(task: "Task") -> str:
 
 def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress."""
-    from raftq.wire.job_header import decode_header
+    from raftq.wire.job_header import raw_header
 
     return {
         "id": task.id,
@@ -120,7 +128,7 @@ def job_document(task: "Task") -> Document:
         "state": task.state,
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
-        "progress": decode_header(task.job_header).progress,
+        "progress": raw_header(task.job_header_json or b"").progress or None,
         "created": rfc3339(task.created),
         **_fields(task, ("claimed_at", "err")),
     }
@@ -130,7 +138,7 @@ def _arguments_of(task: "Task") -> Any:
     """Return a job's value. Bytes are returned as base64."""
     if task.value_size:
         return value_preview(task)
-    value = task.value
+    value = stored_value(task)
     return _base64(value) if isinstance(value, bytes) else value
 
 

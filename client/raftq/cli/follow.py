@@ -2,10 +2,11 @@
 
 from raftq import Client, StreamEvent
 from raftq.cli.invocation import Invocation
-from raftq.cli.output import json_text
 from raftq.cli.terminal import echo
+from raftq.cli.value_output import json_text
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.streams import StreamReader
+from raftq.model.streams import value_json_of
 
 _NOTES = {
     "retry": "{} runs again; disregard its earlier output",
@@ -40,14 +41,14 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
 def _document(event: StreamEvent) -> object:
     fields = {name: getattr(event, name) for name in ("type", "cursor", "at", "step", "state")}
     document = {name: it for name, it in fields.items() if it or name == "cursor"}
-    return document | ({"value": event.value} if event.type == "chunk" else {})
+    return document | ({"value": value_json_of(event)} if event.type == "chunk" else {})
 
 
 def _text(event: StreamEvent, *, is_in_line: bool) -> str:
     """Strings are joined, because they are often the tokens of one text. Any other value gets a line."""
     if isinstance(event.value, str):
         return event.value
-    line = f"{json_text(event.value)}\n" if event.type == "chunk" else ""
+    line = f"{json_text(value_json_of(event))}\n" if event.type == "chunk" else ""
     return "\n" * is_in_line + line
 
 

@@ -1,14 +1,15 @@
 """Format one task for ``raftq get``: a labelled line for each field, with long values and tracebacks indented."""
 
-import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from raftq.cli.columns import task_state
 from raftq.cli.times import local_clock
+from raftq.cli.value_output import json_text, stored_value, value_text
 from raftq.jobs.job_state import PROGRESS, without_fields
 from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
+from raftq.wire.job_header import raw_header, raw_result
 from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.sizes import LARGE_BYTES
 
@@ -44,14 +45,14 @@ def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[
     yield "claims", str(task.claims)
     if task.expired_leases:
         yield "leases", f"{task.expired_leases} expired in a row"
-    if (progress := header.get(PROGRESS)) is not None:
-        yield "progress", _format_value(progress)
+    if header.get(PROGRESS) is not None:
+        yield "progress", _format_value(raw_header(task.job_header_json or b"").progress or None)
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
     yield from (("header", f"{name}: {text}") for name, text in task.headers.items())
     if rest := without_fields(header, PROGRESS):  # which has its own line
         yield "job", _format_value(rest)
-    yield "value", _format_value(task.value)
+    yield "value", _format_value(stored_value(task))
     if task.err:
         yield "error", task.err
 
@@ -67,8 +68,8 @@ def _ended_job_fields(task: "Task") -> Iterator[tuple[str, str]]:
     yield "state", f"{task.state}, kept until {local_clock(task.at)}"
     if task.cancelled:
         yield "reason", task.cancelled
-    if "value" in (result := task.result):
-        yield "result", _format_value(result["value"])
+    if result := raw_result(task.result_json or b"").value:
+        yield "result", _format_value(result)
 
 
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
@@ -92,9 +93,9 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
 
 
 def _format_value(value: object) -> str:
-    text = ascii(value) if isinstance(value, bytes) else json.dumps(value, ensure_ascii=False)
+    text = value_text(value)
     size_bytes = len(value if isinstance(value, bytes) else text.encode(errors="replace"))
     if size_bytes > LARGE_BYTES:
         return f"({size_bytes:,} bytes) {text[:_LINE_CHARS]}…"
     is_one_line = isinstance(value, bytes) or len(text) <= _LINE_CHARS
-    return text if is_one_line else json.dumps(value, ensure_ascii=False, indent=2)
+    return text if is_one_line else json_text(value, indent=2)

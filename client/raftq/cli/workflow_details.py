@@ -6,9 +6,10 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from raftq.cli.output import json_text
 from raftq.cli.times import local_clock
+from raftq.cli.value_output import json_text
 from raftq.wire.durations import format_duration
+from raftq.wire.printable import shortened
 
 if TYPE_CHECKING:
     from raftq.wire import history
@@ -44,8 +45,9 @@ def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
 
 
 def _signal_line(signal: "ReceivedSignal") -> str:
-    reply = f"  reply {_short(json_text(signal.reply))}" if signal.state == "replied" else ""
-    return f"     signal {signal.name}  {signal_summary(signal)}  {_short(json_text(signal.value))}{reply}"
+    value, reply = (shortened(json_text(it), _VALUE_CHARS) for it in (signal.value, signal.reply))
+    text = f"     signal {signal.name}  {signal_summary(signal)}  {value}"
+    return f"{text}  reply {reply}" if signal.state == "replied" else text
 
 
 def signal_summary(signal: "ReceivedSignal | history.RecordedSignal") -> str:
@@ -56,14 +58,14 @@ def signal_summary(signal: "ReceivedSignal | history.RecordedSignal") -> str:
 
 def _step_line(step: "TimelineStep") -> str:
     last_error = step.error or (step.retries[-1].error if step.retries else "")
-    outcome = "" if step.result is None or step.kind == "enqueue" else json_text(step.result)
+    outcome = "" if step.kind == "enqueue" else _result_text(step)
     parts = [
         step.purpose or step.name,
         f"compensates {step.undoes}" if step.undoes else "",
         _state_text(step),
         f"attempt {len(step.retries) + 1}" if step.retries else "",
         f"{_task_label(step)} {step.child}" if step.child else "",
-        _short(outcome if step.state == "done" else last_error.partition("\n")[0]),
+        shortened(outcome if step.state == "done" else last_error.partition("\n")[0], _VALUE_CHARS),
     ]
     return f"{step.number:>3}  {'  '.join(filter(None, parts))}"
 
@@ -83,7 +85,7 @@ def _state_text(step: "TimelineStep") -> str:
         is_enqueued = step.kind == "enqueue" and step.state == "done"
         return "enqueued" if is_enqueued else f"{step.state} after {took}{queued}"
     if step.kind == "timer":
-        return f"until {local_clock(step.arguments)}"
+        return f"until {local_clock(int(json_text(step.arguments)))}"
     why = f": {step.reason}" if step.reason else ""
     if step.retry_at:
         return f"retry due {local_clock(step.retry_at)}{why}"
@@ -124,12 +126,12 @@ def step_details(step: "TimelineStep") -> Iterator[tuple[str, list[str]]]:
     yield "worker", [] if step.child else step.worker.splitlines()
     yield "arguments", [] if step.kind == "timer" else [json_text(step.arguments)]
     yield "retries", [f"{local_clock(it.at)} {it.error}" for it in step.retries]
-    yield "result", [] if step.result is None else [json_text(step.result)]
+    yield "result", [result] if (result := _result_text(step)) else []
     yield "error", step.error.splitlines()
 
 
-def _short(text: str) -> str:
-    return text if len(text) <= _VALUE_CHARS else f"{text[: _VALUE_CHARS - 1]}…"
+def _result_text(step: "TimelineStep") -> str:
+    return "" if (text := json_text(step.result)) == "null" else text
 
 
 def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from raftq.model.values import decode_json
@@ -46,3 +47,8 @@ def stream_event_of(document: wire.StreamEvent) -> StreamEvent:
         at=document.at,
         _document=document,
     )
+
+
+def value_json_of(event: StreamEvent) -> Raw | None:
+    """Return the JSON text of what was emitted."""
+    return event._document.value or None  # noqa: SLF001 - the accessor

@@ -17,3 +17,8 @@ def printable(text: str, keep: str = "") -> str:
     return "".join(
         char if char.isprintable() or char in keep else json.dumps(char)[1:-1] for char in text
     )
+
+
+def shortened(text: str, max_chars: int) -> str:
+    """Return at most ``max_chars`` characters of a text. If it is longer, the last one is an ellipsis."""
+    return text if len(text) <= max_chars else f"{text[: max_chars - 1]}…"

@@ -1,7 +1,8 @@
 """Derive the types with which a node decodes documents without the users' values in them.
 
 Decoding millions of items holds Python's global lock for seconds, also in a thread, and a leader would lose its
-leadership. Skipping them takes a tenth of that (``scripts/bench dense-values``).
+leadership. Skipping them takes a tenth of that (``scripts/bench dense-values``). The ``raftq`` command uses these
+types too, so that it prints numbers with all their digits.
 """
 
 from functools import cache

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec import Raw
 from tests.support.client.raftq_command import NOW_MS, invoke
 from tests.support.client.recording_client import RecordingClient
 
@@ -41,7 +42,7 @@ def test_doc_put_inserts_doc():
     client = RecordingClient(docs=[], modify=Modified(inserted=[], changed=[], docs_inserted=[DOC]))
     ran = invoke(client, "doc", "put", "/ns", "k", '{"a":1}', "--id", "d", "--secondary-key", "s")
     (insert,) = client.asked("modify")[0]["doc_inserts"]
-    assert (insert.key, insert.secondary_key, insert.id, insert.value) == ("k", "s", "d", {"a": 1})
+    assert (insert.key, insert.secondary_key, insert.id, insert.value) == ("k", "s", "d", Raw('{"a":1}'))
     assert ran.code == 0
     assert ran.err == "1 doc put\n"
 
@@ -52,7 +53,7 @@ def test_doc_put_changes_doc_with_existing_id():
     )
     ran = invoke(client, "doc", "put", "/ns", "k", "word", "--id", "d", "--dry-run")
     (change,) = client.asked("modify")[0]["doc_changes"]
-    assert (change.id, change.version, change.value) == ("d", 3, "word")
+    assert (change.id, change.version, change.value) == ("d", 3, Raw('"word"'))
     assert "1 doc would be put" in ran.err
 
 

@@ -126,7 +126,7 @@ def test_worker_args_maps_config_to_work_options():
         (["submit", "k1"], "raftq perfectqueue submit: Missing argument 'TYPE'"),
         (["sumbit"], "Did you mean submit?"),
         ([], "Missing command"),
-        (["submit", "k1", "mail", "7"], "DATA is a JSON object"),
+        (["submit", "k1", "mail", "7"], "DATA is not a JSON object"),
     ],
 )
 def test_perfectqueue_commands_name_missing_input(queue, words, told):

@@ -24,9 +24,16 @@ def failing_after(batches: int, error: RaftqError) -> RecordingClient:
 def test_put_lines_reports_number_of_invalid_line():
     ran = invoke(RecordingClient(), "task", "put", "q", "--lines", stdin=b'1\n\n{"a":\n')
     assert (ran.code, ran.err.splitlines()) == (2, [
-        "raftq task put: line 3 of the input: The value is not JSON: Expecting value: column 6 (char 5)",
+        "raftq task put: line 3 of the input: The value is not JSON: Expecting value: column 6."
+        " To store it as a string, pass --as text.",
         "  next: correct the line, then run the command again",
     ])  # fmt: skip
+
+
+def test_put_lines_resume_command_counts_lines_that_end_in_cr():
+    client = failing_after(1, Overloaded("busy"))
+    ran = invoke(client, "task", "put", "q", "--lines", stdin=BATCHES.replace(b"\n", b"\r"))
+    assert r"perl -pe 's/\r\n?/\n/g' FILE | tail -n +501 | raftq task put q --lines" in ran.err
 
 
 def test_put_lines_reports_stored_lines_after_invalid_line():

@@ -1,14 +1,17 @@
 """Verbs on tasks: what each asks of the client library, and what it answers."""
 
 import json
+from dataclasses import replace
 
 import pytest
+from msgspec import Raw
 from tests.support.client.raftq_command import invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Delete, Insert, Modified, Renewed, Target
+from raftq.model.values import decode_json
 from raftq.wire.documents import Lost
 from raftq.wire.formats import encode
 
@@ -24,7 +27,11 @@ def put(*arguments, stdin=b"", code=0):
     client = inserting()
     ran = invoke(client, "task", "put", "emails", *arguments, stdin=stdin)
     assert ran.code == code, ran.err
-    return [insert for call in client.asked("modify") for insert in call["inserts"]]
+    inserts = [insert for call in client.asked("modify") for insert in call["inserts"]]
+    return [
+        replace(it, value=decode_json(it.value)) if isinstance(it.value, Raw) else it
+        for it in inserts
+    ]
 
 
 def test_cli_error_names_invalid_field():
@@ -62,7 +69,7 @@ def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
     ("text", "value"),
     [
         ('{"to": "ada"}', {"to": "ada"}), ("[1, 2]", [1, 2]), ('"word"', "word"), ("12", 12),
-        ("null", None), ("hello", "hello"), ("two words", "two words"), ("", None),
+        ("null", None), ("hello", "hello"), ("two words", "two words"),
         ("NaN", "NaN"), ("12x", "12x"), ("9007199254740993", 9007199254740993),
     ],
 )  # fmt: skip
@@ -70,7 +77,7 @@ def test_put_accepts_json_or_plain_word(text, value):
     assert put(text) == [Insert("emails", value)]
 
 
-@pytest.mark.parametrize("text", ['{"to":', "[1,", '"open', '{"a": NaN}'])
+@pytest.mark.parametrize("text", ["", '{"to":', "[1,", '"open', '{"a": NaN}'])
 def test_put_rejects_malformed_json(text):
     assert put(text, code=2) == []
 
@@ -128,7 +135,7 @@ def test_put_rejects_conflicting_options(arguments):
 
 
 def test_put_lines_inserts_each_non_empty_line():
-    assert put("--lines", stdin=b'{"x": 1}\r\n\nword\n3') == [
+    assert put("--lines", stdin=b'{"x": 1}\r\n\n"word"\n3') == [
         Insert("emails", {"x": 1}), Insert("emails", "word"), Insert("emails", 3),
     ]  # fmt: skip
 

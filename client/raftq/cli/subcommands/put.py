@@ -1,9 +1,10 @@
 """``raftq task put``: insert one task, or one for each line of a file."""
 
+import io
 import json
 import sys
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypedDict, Unpack
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -17,6 +18,7 @@ from raftq.cli.invocation import (
 )
 from raftq.cli.option_types import DURATION, MOMENT
 from raftq.cli.terminal import echo
+from raftq.cli.value_input import as_option, parse_value
 
 if TYPE_CHECKING:
     from raftq.model.tasks import Insert
@@ -27,6 +29,7 @@ class TaskOptions(TypedDict):
 
     file: BinaryIO | None
     lines: bool
+    syntax: str | None
     as_bytes: bool
     id_: str | None
     task_key: str
@@ -58,6 +61,7 @@ class _Line(NamedTuple):
 @click.argument("value", required=False)
 @click.option("--file", type=click.File("rb"), help="Read the value from a file; - is stdin.")
 @click.option("--lines", is_flag=True, help="Insert one task per line.")
+@as_option
 @click.option("--bytes", "as_bytes", is_flag=True, help="Store the value as raw bytes.")
 @click.option("--id", "id_", metavar="ID", help="The task's id; refused if it is already in use.")
 @click.option(
@@ -99,7 +103,8 @@ def command(
 ) -> None:
     """Insert a task into QUEUE.
 
-    VALUE is JSON or plain text. Without VALUE, it is read from --file or from stdin.
+    VALUE is JSON or plain text. Without VALUE, it is read from --file or from stdin. With --lines, blank
+    lines are skipped, and the others must all be JSON or all be text.
     """
     from raftq.cli.reports import report_rows
 
@@ -107,10 +112,12 @@ def command(
     stream = _input_stream(value, options)
     if options["lines"]:
         assert stream is not None
-        _put_lines(invocation, queue, _parse_lines(queue, stream, options), options["headers"])
+        # Latin-1 maps each byte to itself, so this only splits lines: at LF, CRLF or CR.
+        _put_lines(invocation, queue, io.TextIOWrapper(stream, "latin-1"), options)
         return
     body = stream.read() if stream is not None else (value or "").encode()
-    insert = _make_insert(queue, body, options)
+    parsed = body if options["as_bytes"] else parse_value(body, options["syntax"]).text
+    insert = _make_insert(queue, parsed, options)
     with invocation.client() as client:
         result = client.modify(
             inserts=[insert],
@@ -122,7 +129,7 @@ def command(
 
 
 def _put_lines(
-    invocation: Invocation, queue: str, lines: Iterator[_Line], headers: tuple[str, ...]
+    invocation: Invocation, queue: str, file: io.TextIOWrapper, options: TaskOptions
 ) -> None:
     """Insert the tasks of the lines in batches. If a batch fails, print how to insert the rest."""
     from raftq.cli.reports import report_rows
@@ -130,7 +137,8 @@ def _put_lines(
 
     key = invocation.idempotency_key
     count = last_line = 0
-    extra_bytes = len(json.dumps(headers))
+    lines = _parse_lines(queue, file, options)
+    extra_bytes = len(json.dumps(options["headers"]))
     with invocation.client() as client:
         try:
             for number, batch in enumerate(
@@ -150,12 +158,14 @@ def _put_lines(
             if count and not invocation.dry_run:
                 # Without --idempotency-key, the client has generated a key, which only the error contains.
                 failed_key = getattr(error, "idempotency_key", "") or key
-                _print_resume_hint(invocation, queue, count, last_line, failed_key)
+                _print_resume_hint(invocation, queue, count, last_line, failed_key, file)
             raise
+    if not count:
+        invocation.say("the input has no values")
 
 
 def _print_resume_hint(
-    invocation: Invocation, queue: str, count: int, last_line: int, key: str
+    invocation: Invocation, queue: str, count: int, last_line: int, key: str, file: io.TextIOWrapper
 ) -> None:
     """Print which lines were stored, and a command for the rest. ``key`` prevents storing the failed batch twice."""
     from shlex import join
@@ -168,10 +178,13 @@ def _print_resume_hint(
         args = [arg.replace(f"://{token}@", "://***@") for arg in args]
     if key:
         args += ["--idempotency-key", key]
+    rest = f"tail -n +{last_line + 1} FILE"
+    if file.newlines not in ("\n", "\r\n", ("\n", "\r\n")):  # tail does not count a CR alone
+        rest = rf"perl -pe 's/\r\n?/\n/g' FILE | tail -n +{last_line + 1}"
     echo(
         f"Tasks stored: {count}, from the lines up to {last_line}."
         " Leave these lines out when you run the command again:",
-        f"  tail -n +{last_line + 1} FILE | {join(['raftq', 'task', 'put', queue, '--lines', *args])}",
+        f"  {rest} | {join(['raftq', 'task', 'put', queue, '--lines', *args])}",
         err=True,
     )
 
@@ -185,6 +198,8 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
     if options["lines"] and options["task_key"]:
         raise click.UsageError("--lines inserts many tasks, so --task-key is not allowed.")
+    if options["as_bytes"] and options["syntax"]:
+        raise click.UsageError("--as and --bytes are mutually exclusive.")
     if options["replace"] and not options["task_key"]:
         raise click.UsageError("--replace needs --task-key.")
     if options["at"] is not None and options["delay"] is not None:
@@ -212,24 +227,32 @@ class BadLine(click.UsageError):
     advice = "correct the line, then run the command again"
 
 
-def _parse_lines(queue: str, stream: BinaryIO, options: TaskOptions) -> Iterator[_Line]:
-    """Yield the line number and the task for each non-empty line."""
-    for number, line in enumerate(stream, 1):
-        body = line.rstrip(b"\r\n")
-        if body:
+def _parse_lines(queue: str, file: Iterable[str], options: TaskOptions) -> Iterator[_Line]:
+    """Yield the line number and the task for each line that is not blank."""
+    first_lines: dict[str, int] = {}  # of JSON, and of text
+    for number, line in enumerate(file, 1):
+        body = line.removesuffix("\n").encode("latin-1")
+        if not body.decode("utf-8-sig", "replace").strip():
+            continue
+        value: object = body
+        if not options["as_bytes"]:
             try:
-                insert = _make_insert(queue, body, options)
+                value, is_json = parse_value(body, options["syntax"])
             except click.UsageError as error:
                 raise BadLine(f"line {number} of the input: {error.message}") from None
-            yield _Line(number, insert)
+            first_lines.setdefault("JSON" if is_json else "text", number)
+            if len(first_lines) > 1:
+                kinds = ", but ".join(f"line {it} is {kind}" for kind, it in first_lines.items())
+                raise BadLine(f"{kinds}. To store each line as a string, pass --as text.")
+        yield _Line(number, _make_insert(queue, value, options))
 
 
-def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
+def _make_insert(queue: str, value: object, options: TaskOptions) -> "Insert":
     from raftq.model.tasks import Insert
 
     return Insert(
         queue,
-        body if options["as_bytes"] else parse_value(body),
+        value,
         id=options["id_"],
         key=options["task_key"],
         if_key_exists="replace" if options["replace"] else "replace_failed",
@@ -240,35 +263,3 @@ def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
         group=options["group"],
         headers=dict(header.split("=", 1) for header in options["headers"]) or None,
     )
-
-
-def parse_value(body: bytes) -> Any:
-    """Parse a value as JSON, or else take it as a plain string. Empty input is null.
-
-    Text that begins like a JSON object, array or string must be valid JSON, because it is most likely a typo otherwise.
-
-    Raises:
-        click.UsageError: the value is invalid JSON, or not UTF-8.
-    """
-    try:
-        text = body.decode("utf-8-sig").strip()  # some editors write a byte order mark
-    except UnicodeDecodeError:
-        raise click.UsageError(
-            "The value is not UTF-8 text; pass --bytes to store bytes."
-        ) from None
-    if not text:
-        return None
-    try:
-        return json.loads(text, parse_constant=_reject_constant)
-    except ValueError as error:
-        if text[0] in '{["':
-            reason = str(error) if "\n" in text else str(error).replace("line 1 column", "column")
-            raise click.UsageError(f"The value is not JSON: {reason}") from None
-        return text
-    except RecursionError:
-        raise click.UsageError("The value is nested too deeply.") from None
-
-
-def _reject_constant(name: str) -> None:
-    """Refuse NaN and Infinity, which Python accepts although they are not JSON."""
-    raise ValueError(name)

@@ -384,7 +384,8 @@ def _infos_of(tasks: list[wire.Task]) -> list[api.ScheduleInfo]:
             fields = asdict(decode_schedule(task.value or b""))
             for name in fields.keys() - api.ScheduleInfo.__struct_fields__:
                 del fields[name]
-            fields |= {name: json.decode(fields[name], type=dict) for name in ("arguments", "meta")}
+            for name in ("arguments", "meta"):  # as Raw, numbers keep all their digits
+                fields[name] = json.decode(fields[name], type=dict[str, Raw])
             fields |= {"group": task.group or "", "priority": task.priority, "error": task.err}
             infos.append(api.ScheduleInfo(**fields, created=task.created))
     return infos
