@@ -42,7 +42,12 @@ def test_doc_put_inserts_doc():
     client = RecordingClient(docs=[], modify=Modified(inserted=[], changed=[], docs_inserted=[DOC]))
     ran = invoke(client, "doc", "put", "/ns", "k", '{"a":1}', "--id", "d", "--secondary-key", "s")
     (insert,) = client.asked("modify")[0]["doc_inserts"]
-    assert (insert.key, insert.secondary_key, insert.id, insert.value) == ("k", "s", "d", Raw('{"a":1}'))
+    assert (insert.key, insert.secondary_key, insert.id, insert.value) == (
+        "k",
+        "s",
+        "d",
+        Raw('{"a":1}'),
+    )
     assert ran.code == 0
     assert ran.err == "1 doc put\n"
 

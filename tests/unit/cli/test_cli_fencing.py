@@ -49,7 +49,10 @@ def test_get_tells_id_with_version_from_id_that_looks_like_it(queue):
     for value, id_ in enumerate(["a", "a@1", "a@2"]):
         run(queue, f"task put {id_} {value} --id {id_}")
     assert run(queue, "task claim a -o id").out == "a@1\n"
-    assert run(queue, "get a@1 a@1@0 a@2 a@3 --value").out.split() == ["0", "1", "2", "0"]
+    assert run(queue, "get a@1 a@1@0 a@2@0 a@3 --value").out.split() == ["0", "1", "2", "0"]
+    assert run(queue, "get a@2").code == 2
+    assert run(queue, "task done a@1").code == 0
+    assert run(queue, "get a@1 --value").out == "1\n"
 
 
 @pytest.mark.parametrize("verb", VERBS)

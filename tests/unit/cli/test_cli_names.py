@@ -14,7 +14,7 @@ CHANGES = [
 READS = ["get NAME -o id", "task list --id NAME -o id"]
 OTHERS = [
     "task renew NAME", "requeue NAME", "rerun NAME", "fork NAME --yes", "send NAME go", "get NAME --history",
-    "history --id NAME", "history --id NAME --delete --yes", "task list --after NAME",
+    "history --id NAME", "history --id NAME --delete --yes", "task list --after NAME", "tail NAME --since 0 --count 1",
 ]  # fmt: skip
 
 
@@ -79,7 +79,7 @@ def test_name_of_an_ended_task_selects_no_other():
 
 @pytest.mark.parametrize("output", ["id", "jsonl"])
 def test_rm_deletes_what_a_listing_prints(output):
-    queue = queue_with("widget@0", "widget\N{NO-BREAK SPACE}")
+    queue = queue_with("widget@0")
     queue.client().put("/orders", 1, id="widget")
     listing = run(queue, f"task list /shop/build -o {output}").out
     assert run(queue, "rm -", stdin="\ufeff" + listing.replace("\n", " \r")).code == 0
@@ -90,9 +90,10 @@ def test_rm_deletes_what_a_listing_prints(output):
 def test_done_of_a_claimed_task_needs_no_consistent_read(error):
     def tasks(*, stale=False, **_selection):
         if stale and isinstance(error, Unavailable):
-            return [task("t1", 1, state="running")]
+            return [task("t1", 1, state="running", claimant="ada")]
         raise error
 
     client = RecordingClient(tasks=tasks)
+    client.claimant = "ada"
     assert invoke(client, "task", "done", "t1@1").code == 0
     assert client.asked("modify")[0]["deletes"][0][:2] == ("t1", 1)

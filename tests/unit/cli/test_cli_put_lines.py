@@ -24,8 +24,8 @@ def failing_after(batches: int, error: RaftqError) -> RecordingClient:
 def test_put_lines_reports_number_of_invalid_line():
     ran = invoke(RecordingClient(), "task", "put", "q", "--lines", stdin=b'1\n\n{"a":\n')
     assert (ran.code, ran.err.splitlines()) == (2, [
-        "raftq task put: line 3 of the input: The value is not JSON: Expecting value: column 6."
-        " To store it as a string, pass --as text.",
+        ("raftq task put: line 3 of the input: The value is not JSON: Expecting value: column 6."
+        " To store it as a string, pass --as text."),
         "  next: correct the line, then run the command again",
     ])  # fmt: skip
 

@@ -9,6 +9,7 @@ from raftq.cli.error_messages import NOTHING, OK, USAGE
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
 from raftq.cli.job_search import ACTIVE_STATES, filter_options, given
 from raftq.cli.suggestions import warn_if_unknown_path
+from raftq.cli.targets import resolve_ids
 
 if TYPE_CHECKING:
     from raftq import Client
@@ -61,7 +62,7 @@ def command(
             request.path = args[0]
             _confirm(invocation, client, request)
         else:
-            request.ids = list(args)
+            request.ids = resolve_ids(client, args)
         tally.run(invocation, client, request)
         if not tally.outcomes:
             warn_if_unknown_path(invocation, client, args[0])
