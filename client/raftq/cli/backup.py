@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import msgspec
 
 from raftq.cli.invocation import Invocation
+from raftq.cli.terminal import make_stdout_private
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses, verify_addresses
 from raftq.errors import RaftqError, Unavailable
 from raftq.platforms import sync
@@ -83,6 +84,7 @@ def opened_for_writing(path: str, *, force: bool) -> Iterator[Callable[[bytes], 
         RaftqError: the file exists, and ``force`` was not given.
     """
     if path == STDIO:
+        make_stdout_private()
         yield sys.stdout.buffer.write
         sys.stdout.buffer.flush()
         return

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from raftq.cli.error_messages import advise_for_command
 from raftq.cli.invocation import task_key_hint
 
 
@@ -164,6 +165,14 @@ class Subcommand(click.Command):
                 raise
             # click would suggest --key, the private key for TLS, or --key-prefix, which selects other tasks too.
             raise click.UsageError(f"No such option '--task-key'. {task_key_hint()}", ctx) from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand. If its outcome is unknown, add advice that fits it to the error."""
+        try:
+            return super().invoke(ctx)
+        except Exception as error:
+            advise_for_command(error, ctx)
+            raise
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write examples, then what the subcommand does, then its options."""

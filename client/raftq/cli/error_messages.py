@@ -6,6 +6,8 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import click
+
 if TYPE_CHECKING:
     from raftq.errors import RaftqError
     from raftq.wire.documents import FailedPart
@@ -86,6 +88,36 @@ _ADVICE: Final[dict[str, Advice]] = {
     ),
     "connection_lost": _NO_NODE_REACHABLE,
 }
+# How to find out whether a command was applied, by its name or that of its group. The commands that are not listed send
+# one request, and take an idempotency key.
+_EVENTS_CHECK: Final = "see whether it was applied: raftq get ID --history"
+_CHECKS: Final = {
+    "cancel": _EVENTS_CHECK,
+    "requeue": _EVENTS_CHECK,
+    "perfectqueue": _EVENTS_CHECK,
+    "queues": "run the same command again, which is harmless, or look at the settings: raftq queues settings",
+    "schedules pause": "see whether it was applied: raftq schedules",
+    "schedules resume": "see whether it was applied: raftq schedules",
+    "schedules rm": "see whether it was applied: raftq schedules",
+    "cluster": "see whether it was applied: raftq cluster",
+    "import": "run the same command again; it continues where it has stopped",
+}
+
+
+def advise(error: BaseException, text: str) -> None:
+    """Set what to do after ``error`` if its outcome is unknown. The first advice stays, as the most specific."""
+    if getattr(error, "code", "") == "outcome_unknown":
+        vars(error).setdefault("advice", text)
+
+
+def advise_for_command(error: Exception, ctx: click.Context) -> None:
+    """Say how to check or safely repeat the subcommand of ``ctx``, if its outcome is unknown."""
+    name = ctx.command_path.partition(" ")[2]
+    key = getattr(error, "idempotency_key", "")
+    if check := _CHECKS.get(name) or _CHECKS.get(name.partition(" ")[0]):
+        advise(error, check)
+    elif key and any(param.name == "idempotency_key" for param in ctx.command.params):
+        advise(error, f"within five minutes, run the command again with --idempotency-key {key}")
 
 
 def exit_code_of(error: "RaftqError") -> int:
@@ -95,9 +127,7 @@ def exit_code_of(error: "RaftqError") -> int:
 
 def _advice(error: "RaftqError") -> Advice:
     if error.code == "outcome_unknown":
-        key = getattr(error, "idempotency_key", "")
-        next_step = f"run the command again with --idempotency-key {key}" if key else ""
-        return Advice(OUTCOME_UNKNOWN, next_step)
+        return Advice(OUTCOME_UNKNOWN, getattr(error, "advice", "look at the queues: raftq queues"))
     if error.code == "store_full" and error.limit_name in _BY_LIMIT:
         return Advice(ERROR, _BY_LIMIT[error.limit_name])
     return _ADVICE.get(error.code, Advice(ERROR))

@@ -1,5 +1,8 @@
 """Print lines of text. They are escaped here, so that a task can neither control the terminal nor forge a line."""
 
+import os
+import stat
+import sys
 from collections.abc import Iterable
 
 import click
@@ -11,6 +14,19 @@ def echo(*lines: str, err: bool = False, end: str = "\n", keep: str = "") -> Non
     """Print each argument as one line, with JSON escapes for all unprintable characters except those in ``keep``."""
     for line in lines:
         click.echo(printable(line, keep) + end, err=err, nl=False)
+
+
+def make_stdout_private() -> None:
+    """If stdout is redirected into a file, let only its owner access it. Call this before printing a secret."""
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+    except OSError:  # it has no file descriptor
+        return
+    if stat.S_ISREG(mode) and mode & 0o077:
+        try:
+            os.fchmod(sys.stdout.fileno(), mode & 0o700)
+        except OSError:  # another user has opened it, as with sudo -u
+            echo("raftq: other users may read the output file: run chmod 600 on it", err=True)
 
 
 def labelled(label: str, lines: Iterable[str]) -> list[str]:

@@ -65,6 +65,10 @@ class GroupNetwork:
         del node_id
         return False
 
+    def refusal_by(self, peer: str) -> str:
+        del peer
+        return ""
+
     def is_up(self, peer: str) -> bool:
         return peer in self._group.nodes and self._group.link(self._me, peer).is_up
 

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.support.client.raftq_command import NOW_MS, Opened, Ran, cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
@@ -74,6 +75,26 @@ def test_check_asks_a_node_with_a_leader_if_the_first_is_isolated() -> None:
     assert "check the network between n1 and the other nodes, before you restart" in ran.out
     assert check(n1=cluster(leader="n2"), n2=cluster(leader="")).code == 1
     assert check(n1=cluster(leader=""), n2=cluster(leader="")).code == 2
+
+
+def test_check_advises_no_recovery_while_a_majority_responds() -> None:
+    def view(node: str) -> Any:
+        (me,) = cluster().members
+        members = [
+            replace(me, id=it, role="follower" if it == node else "lost")
+            for it in ("n1", "n2", "n3")
+        ]
+        return cluster(node=node, leader="", members=members)
+
+    problem = Problem(
+        kind="no_leader", severity="critical", what="", why="", do="force-new-cluster"
+    )
+    for n2, is_lost in ((view("n2"), False), (ConnectionLost("refused"), True)):
+        nodes = Nodes(n1=view("n1"), n2=n2)
+        nodes.answers["problems"] = [problem]
+        ran = invoke(nodes, "check", "--url", "raftq://n1:71,n2:72")
+        assert (ran.code, "force-new-cluster" in ran.out) == (2, is_lost)
+        assert ("n2 is running" in ran.out, "--join" in ran.out) == (not is_lost, not is_lost)
 
 
 def test_check_says_that_a_cut_off_node_cannot_check_the_limits() -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq import DocInsert, Insert
 from raftq.cli.subcommands import failures
@@ -53,3 +54,11 @@ def test_failures_reports_that_its_filter_saw_only_some_errors(run, monkeypatch)
 def test_jobs_rejects_since_in_unix_seconds(run):
     ran = run("jobs /shop --state failed --since 1600000000")
     assert (ran.code != 0, ran.out, "milliseconds" in ran.err) == (True, "", True)
+
+
+def test_queues_set_says_that_a_limit_counts_for_each_queue():
+    def said(*words):
+        return invoke(RecordingClient(), "queues", "set", *words).err
+
+    assert "for each queue" in said("/api/*", "--max-running", "5")
+    assert "for each queue" not in said("/api/a", "--max-running", "5")

@@ -63,6 +63,7 @@ def test_put_lines_resume_command_stores_no_line_twice(error, options, again):
     client = failing_after(1, error)
     ran = invoke(client, "task", "put", "q", "--lines", *options, stdin=BATCHES)
     assert f"\n  tail -n +501 FILE | raftq task put q --lines{again}\n" in ran.err
+    assert "again with --idempotency-key" not in ran.err
 
 
 def test_put_lines_resume_command_keeps_options(tmp_path):

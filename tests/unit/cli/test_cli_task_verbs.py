@@ -379,7 +379,7 @@ def test_modify_sends_every_part_of_document():
 @pytest.mark.parametrize(
     ("document", "words"),
     [
-        ('{"insert": []}', "insert"), ("[]", "not a modification"), ("{", "not a modification"),
+        ('{"insert": []}', "insert"), ("[]", "not a JSON object"), ("{", "not a JSON object"),
         ('{"deletes": [{"id": "a"}]}', "version"),
         ('{"inserts": [{"queue": "q", "priority": "x"}]}', "inserts[0].priority"),
     ],

@@ -3,11 +3,14 @@
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
+from raftq.cli.main import root
 from raftq.cli.subcommands.token import _append
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.core import permissions
@@ -15,6 +18,34 @@ from raftq_cluster.core import permissions
 
 def new(*arguments):
     return invoke(RecordingClient(), "token", "new", *arguments)
+
+
+@pytest.mark.parametrize("line", ["token new shop", "export - --url http://127.0.0.1:1"])
+def test_secret_output_makes_its_file_private(tmp_path, monkeypatch, line):
+    monkeypatch.setattr("raftq.client.backup.export", AsyncMock(return_value=[]))
+    path = tmp_path / "out"
+    with path.open("w", encoding="utf-8") as file, redirect_stdout(file):
+        path.chmod(0o664)
+        with pytest.raises(SystemExit, match="0"):
+            root.main(line.split())
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+def test_token_new_warns_if_its_output_belongs_to_another_user(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(os, "fchmod", Mock(side_effect=PermissionError))
+    path = tmp_path / "out"
+    with path.open("w", encoding="utf-8") as file, redirect_stdout(file):
+        path.chmod(0o644)
+        with pytest.raises(SystemExit, match="0"):
+            root.main(["token", "new", "shop"])
+    assert "chmod 600" in capsys.readouterr().err
+
+
+def test_token_new_names_the_line_of_a_malformed_file(tmp_path):
+    file = tmp_path / "tokens.toml"
+    file.write_text("# Zoë\n```toml\n", "utf-8")
+    ran = new("shop", "--file", str(file))
+    assert (ran.code, ran.out, "line 2" in ran.err) == (2, "", True)
 
 
 def test_token_new_prints_only_secret_that_node_accepts(tmp_path):
@@ -127,7 +158,7 @@ def test_token_new_aborts_with_advice_if_owner_cannot_be_kept(tmp_path, monkeypa
 @pytest.mark.slow
 def test_token_file_loses_no_entry_under_concurrent_appends(tmp_path):
     file = tmp_path / "tokens.toml"
-    entries = [f"entry-{number}" for number in range(16)]
+    entries = [f"entry{number}=1" for number in range(16)]
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(_append, [file] * len(entries), entries))
     assert sorted(file.read_text().split()) == sorted(entries)

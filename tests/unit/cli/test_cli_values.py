@@ -213,3 +213,30 @@ def test_csv_keeps_text_as_text_and_numbers_as_numbers(queue, value, cell):
     run(queue, "task", "put", "q", "--group", "@a", "--priority", "-1", "--", value)
     words = ("task", "list", "q", "--values", "-o", "csv", "--columns", "group,priority,value")
     assert run(queue, *words).out == f"group,priority,value\n'@a,-1,{cell}\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "text", "said"),
+    [
+        ("task modify -", '{\n"inserts": [],\n}', "line 3"),
+        ("task modify -", "# plan\n{}", "line 1"),
+        ("rm -", "a\n# to delete\n", "Line 2"),
+        ("rm -", 'a\n[{"id": "b"}]\n', "Line 2"),
+    ],
+)
+def test_malformed_input_is_refused_with_its_line(queue, command, text, said):
+    ran = run(queue, *command.split(), stdin=text)
+    assert (ran.code, said in ran.err) == (2, True)
+
+
+def test_perfectqueue_refuses_a_setting_without_a_value(queue, tmp_path):
+    (path := tmp_path / "pq.yml").write_text("development:\n  table:\n", "utf-8")
+    ran = run(queue, "perfectqueue", "submit", "k", "mail", "{}", "-c", str(path))
+    assert (ran.code, "table has no value" in ran.err) == (2, True)
+
+
+def test_failures_why_keeps_the_text_of_numbers(queue):
+    client = queue.client()
+    for _ in range(5):
+        client.dead_letter(client.put("q", Raw(OBJECT)), "boom")
+    assert f"n = {NUMBER}" in run(queue, "failures", "q", "--why", "-o", "table").out

@@ -3,14 +3,14 @@
 import ast
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import click
 import pytest
 
-from raftq.cli.commands import LazyGroup
+from raftq.cli.commands import LazyGroup, load
 from raftq.cli.main import root
 from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.process.cli import raftqd
@@ -62,7 +62,7 @@ def test_documented_command_parses(page: str, line: str) -> None:
 
 
 SOURCES = [*(ROOT / "client/raftq").rglob("*.py"), *(ROOT / "cluster/raftq_cluster").rglob("*.py")]
-ADVICE = re.compile(r"(?:^|[:('`] ?|\b(?:run|use|with|or|then) )(raftqd? [a-z][^,;:()'`.\n]*)")
+ADVICE = re.compile(r"\braftqd? [a-z](?:'[X*]'|(?!raftq)[^,;:()'`.|\n])*")
 
 
 def texts(tree: ast.AST) -> Iterator[str]:
@@ -88,20 +88,92 @@ def unknown_words(line: str) -> list[str]:
         command, args = child, args[1:]
     # Without an option or an argument, it is prose, such as "raftq needs no tables".
     if command is root:
-        return args[:1] if re.match(r"raftq [a-z-]+ (--|[A-Z])", line) else []
+        is_prose = args[0] in PROSE or not re.match(r"raftq [a-z-]+ (--|[A-Z])", line)
+        return [] if is_prose else args[:1]
     if command.context_settings.get("ignore_unknown_options"):  # it passes them on
         return []
-    known = {"--help", *(name for it in command.params for name in (*it.opts, *it.secondary_opts))}
-    return [it for it in re.findall(r"(?<= )--[a-z-]+", line) if it not in known]
+    return [it for it in re.findall(r"(?<= )--[a-z-]+", line) if it not in options_of([command])]
 
 
-def test_advised_commands_exist() -> None:
-    sources = [text for path in SOURCES if "raftq " in (text := path.read_text("utf-8"))]
-    lines = {
-        it for text in sources for each in texts(ast.parse(text)) for it in ADVICE.findall(each)
+@pytest.fixture(scope="module")
+def trees() -> dict[Path, ast.AST]:
+    sources = {path: path.read_text("utf-8") for path in SOURCES}
+    return {
+        path: ast.parse(text) for path, text in sources.items() if re.search("raftqd? |--", text)
     }
+
+
+def test_advised_commands_exist(trees) -> None:
+    lines = {it for tree in trees.values() for each in texts(tree) for it in ADVICE.findall(each)}
     assert len(lines) > 100
     assert {line: unknown for line in lines if (unknown := unknown_words(line))} == {}
+
+
+def built_commands(tree: ast.AST) -> Iterator[list[str]]:
+    """Yield the words of each call of ``command_line``."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "command_line":
+            options = [
+                it.value
+                for it in node.keywords
+                if isinstance(it.value, ast.Constant | ast.JoinedStr)
+            ]
+            parts = [
+                next(texts(it)) if isinstance(it, ast.Constant | ast.JoinedStr) else "X"
+                for it in (*node.args, *options)
+            ]
+            if parts[0].startswith("raftq ") and "X" not in parts[0]:
+                yield shlex.split(" ".join(parts))[1:]
+
+
+def is_complete(args: list[str]) -> bool:
+    """Return whether a command has these options and this number of arguments. Their values are not checked."""
+    command = root
+    while isinstance(command, click.Group) and args and not args[0].startswith("-"):
+        command, args = command.get_command(click.Context(command), args[0]), args[1:]
+    try:
+        values, extra, _ = command.make_parser(click.Context(command)).parse_args(args)
+    except click.UsageError:
+        return False
+    required = [values.get(it.name) for it in command.params if it.required]
+    return not extra and all(isinstance(it, str | tuple) and it for it in required)
+
+
+def test_built_commands_parse(trees) -> None:
+    found = [args for tree in trees.values() for args in built_commands(tree)]
+    assert len(found) > 20
+    assert [args for args in found if not is_complete(args)] == []
+    assert not any(map(is_complete, (["move", "X"], ["rerun", "X", "X"], ["cancel", "X", "--to"])))
+
+
+def all_commands(command: click.Command) -> Iterator[click.Command]:
+    yield command
+    children = map(load, getattr(command, "entries", {}).values())
+    for child in (*children, *getattr(command, "commands", {}).values()):
+        yield from all_commands(child)
+
+
+def options_of(commands: Iterable[click.Command]) -> set[str]:
+    params = [param for command in commands for param in command.params]
+    return {"--help", *(name for it in params for name in (*it.opts, *it.secondary_opts))}
+
+
+def test_advised_options_exist(trees) -> None:
+    """In a subcommand's module, an option without a command before it must be one of that subcommand."""
+    commands = [*all_commands(root), *all_commands(raftqd)]
+    of_nodes = options_of([*all_commands(raftqd)]) | {option.flag for option in OPTIONS.values()}
+    anywhere = options_of(commands)
+    unknown = set()
+    for path, tree in trees.items():
+        module = f"raftq.cli.subcommands.{path.stem}" if path.parent.name == "subcommands" else ""
+        own = [it for it in commands if it.callback and it.callback.__module__ == module]
+        for text in texts(tree):
+            is_own = own and " " in text and not re.search(r"raftqd? ", text)
+            known = of_nodes | (options_of(own) if is_own else anywhere)
+            named = re.findall(r"(?<![\w-])--[a-z][a-z-]*[a-z](?![\w-])", text)
+            unknown |= {(path.name, it) for it in named if it not in known}
+    # These follow other commands: pip install, and raftq cancel.
+    assert unknown - {("library_check.py", "--force-reinstall"), ("rm.py", "--state")} == set()
 
 
 # In quotes, in backticks, as the first word of a shell command, or after a colon. Elsewhere, "raftq" begins a sentence.
@@ -114,7 +186,8 @@ MENTIONING = (
 )  # fmt: skip
 # Sentences, the node's ready line, and the messages between nodes.
 PROSE = {
-    "has", "queue", "loses", "private", "needs", "cannot", "ready", "hello", "challenge", "welcome", "refusal",
+    "has", "queue", "loses", "private", "needs", "supports", "cannot",
+    "ready", "hello", "challenge", "welcome", "refusal",
 }  # fmt: skip
 
 

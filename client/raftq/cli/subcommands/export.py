@@ -13,7 +13,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
     cls=Subcommand,
     examples=(
         "raftq export raftq-2026-11-28.export",
-        "raftq export - | zstd > raftq.export.zst",
+        "(umask 077; raftq export - | zstd > raftq.export.zst)",
         "raftq export rescued.export --stale --url raftq://127.0.0.1:7973",
     ),
 )

@@ -13,6 +13,7 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
+from raftq.cli.value_input import parse_object
 
 if TYPE_CHECKING:
     from raftq import Client, Modified
@@ -58,9 +59,13 @@ def _read_request(file: BinaryIO) -> "ModifyRequest":
     from raftq.wire import formats
     from raftq.wire.documents import ModifyRequest
 
+    body = file.read()
     try:
-        return formats.decode(file.read(), ModifyRequest)
+        return formats.decode(body, ModifyRequest)
     except formats.MalformedError as error:
+        parse_object(
+            body.decode("utf-8-sig", "replace"), "The document"
+        )  # its error names the line
         where = f" (field {error.field})" if error.field else ""
         raise click.UsageError(f"The document is not a modification: {error}{where}") from None
 

@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -12,11 +13,11 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, quiet_option
-from raftq.cli.terminal import echo
+from raftq.cli.terminal import echo, make_stdout_private
 from raftq.platforms import sync
 
 _SUBCOMMANDS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}
-_PRIVATE_MODE: Final = 0o600
+_open_private: Final = partial(os.open, mode=0o600)
 
 
 @click.group(
@@ -79,6 +80,7 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
     else:
         _append(Path(path), entry)
         invocation.say(f"token {name} is in {path}; its secret is shown this once:")
+    make_stdout_private()
     echo(secret)
 
 
@@ -87,11 +89,12 @@ def _append(path: Path, entry: str) -> None:
     try:
         path = path.resolve()  # replace the target of a symbolic link, and not the link
         with _locked(path.parent):
-            before = path.read_text() if path.exists() else ""
+            before = path.read_text("utf-8-sig") if path.exists() else ""
+            tomllib.loads(before)  # otherwise a node would refuse the file, and so the new token
             temporary = path.with_name(f".{path.name}.new")
             temporary.unlink(missing_ok=True)  # from a run that was killed
             try:
-                with open(temporary, "x", opener=partial(os.open, mode=_PRIVATE_MODE)) as file:
+                with open(temporary, "x", encoding="utf-8", opener=_open_private) as file:
                     if path.exists():
                         _copy_permissions(path, file.fileno())
                     file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
@@ -100,7 +103,7 @@ def _append(path: Path, entry: str) -> None:
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise click.ClickException(f"{path}: {getattr(error, 'strerror', error)}") from None
 
 

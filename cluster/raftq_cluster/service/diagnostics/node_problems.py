@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import Problem
+from raftq.wire.diagnosis import RECONNECT_ADVICE, Problem
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.observability.certificate_expiry import EXPIRED_FOR_PEERS
@@ -158,17 +158,21 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
     elif not status.leader:
         voters = [member for member in status.members if member.is_voter]
         lost = [member.id for member in voters if member.role == "lost"]
+        refusing = [member for member in voters if member.role == "lost" and member.refusal]
         needed = len(voters) // 2 + 1 - (len(voters) - len(lost))
         nodes = f"{needed} of {', '.join(lost)}" if needed > 1 else " or ".join(lost)
         recover = "if they are permanently lost, run raftqd force-new-cluster (docs/recovery.md)"
+        do = f"start {nodes} again; {recover}"
+        if not lost:
+            do = "check that all nodes run and reach each other"
+        elif len(refusing) >= max(1, needed):
+            do = RECONNECT_ADVICE
         yield Problem(
             kind="no_leader",
             severity="critical",
             what="The cluster has no leader, so nothing can be claimed or changed",
             why="More than half of its nodes must run and reach each other.",
-            do=f"start {nodes} again; {recover}"
-            if lost
-            else "check that all nodes run and reach each other",
+            do=do,
         )
 
 
@@ -194,7 +198,9 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
             )
         elif member.role == "lost":
             why = f"Its process has exited, its disk is stalled, or it cannot be reached at {member.peer}."
-            if member.disk_stalled:
+            if member.refusal:
+                why = f"The node at {member.peer} is running, but refuses {status.node}: {member.refusal}."
+            elif member.disk_stalled:
                 why = "It last reported a stalled disk."
             yield Problem(
                 kind="node_lost",

@@ -272,8 +272,10 @@ async def test_network_rejects_clone_of_running_member(nodes, monkeypatch, caplo
     await until(lambda: f"n2 is still connected from {other.network.address}" in caplog.text)
     assert other.network.is_up("n1")
     assert not copy.network.is_up("n1")
+    await until(lambda: "n2 is still connected" in copy.network.refusal_by("n1"))
     await other.network.stop()
     await until(lambda: copy.network.is_up("n1"))
+    assert copy.network.refusal_by("n1") == ""
 
 
 async def test_relocated_member_does_not_wait_for_silent_connection(nodes, monkeypatch):

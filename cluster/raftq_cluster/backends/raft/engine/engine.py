@@ -275,6 +275,9 @@ class Engine:
     def is_connected(self, peer: str) -> bool:
         return self._network.is_up(peer)
 
+    def refusal_by(self, peer: str) -> str:
+        return self._network.refusal_by(peer)
+
     def is_banned(self, node_id: str) -> bool:
         """Return whether any shard has reported that the node ``node_id`` is banned. Always False without shards."""
         return self._network.is_banned(node_id)

@@ -366,6 +366,7 @@ class MemberStatuses:
             outage=report.outage,
             tokens_digest=report.tokens_digest,
             is_relayed=relayed is not None,
+            refusal=self._engine.refusal_by(member.id),
             memory_bytes=report.storage.memory_bytes,
             value_file_bytes=report.storage.value_file_bytes,
             disk_used_bytes=report.storage.disk_used_bytes,

@@ -45,6 +45,10 @@ class PeerError(Exception):
     """A peer has sent an invalid frame, so its connection must be closed. The message says why."""
 
 
+class RefusedError(PeerError):
+    """The other node is running, but does not accept this node's connection. The message is its reason."""
+
+
 class NodeRejectedError(PeerError):
     """This node must shut down because a peer has rejected it, for example as too old to read the cluster's log."""
 
@@ -152,6 +156,10 @@ class Network(Protocol):
 
     def is_up(self, peer: str) -> bool:
         """Return whether the connection to this member is ready for ``send``."""
+        ...
+
+    def refusal_by(self, peer: str) -> str:
+        """Return why the node at a member's address has refused the last attempt to connect; "" if it has not."""
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:

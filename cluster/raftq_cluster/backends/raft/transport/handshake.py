@@ -17,6 +17,7 @@ from raftq_cluster.backends.raft.transport.api import (
     NodeRejectedError,
     PeerError,
     PeerIdentity,
+    RefusedError,
     RolledBackError,
 )
 
@@ -122,7 +123,8 @@ def read_hello_reply(frame: bytes) -> HelloAccepted:
     """Decode the accepting node's reply to a hello.
 
     Raises:
-        PeerError: the other node refuses the connection, or the frame is not a valid response.
+        PeerError: the frame is not a valid response.
+        RefusedError: the other node refuses the connection.
         NodeRejectedError: the other node refuses, and this node must stop.
         RolledBackError: the other node refuses, and this node must never restart on its data directory.
     """
@@ -134,7 +136,7 @@ def read_hello_reply(frame: bytes) -> HelloAccepted:
         return response
     reason = response.why[:_MAX_REASON_CHARACTERS]
     if not response.is_final:
-        raise PeerError(reason)
+        raise RefusedError(reason)
     raise RolledBackError(reason) if response.is_rolled_back else NodeRejectedError(reason)
 
 

@@ -28,6 +28,11 @@ class NullNetwork:
     def is_up(self, peer: str) -> bool:
         return False
 
+    def refusal_by(self, peer: str) -> str:
+        """Return "": no node can respond."""
+        del peer
+        return ""
+
     def send(self, peer: str, frame: bytes) -> bool:
         return False
 
