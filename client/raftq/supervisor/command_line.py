@@ -1,14 +1,36 @@
 """The command line and the working directory of this process, with which ``raftq work`` starts itself again."""
 
+import atexit
 import os
+import subprocess
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Final, NoReturn
+
+from raftq.platforms import IS_POSIX
+
+PIPE_VARIABLE: Final = (
+    "RAFTQ_SUPERVISOR_PIPE"  # the descriptors that a worker inherits from its supervisor
+)
 
 
 def process_command() -> list[str]:
     """Return the command line of this process."""
     return [sys.executable, *sys.orig_argv[1:]]
+
+
+def execute_again(directory: str, environ: Mapping[str, str]) -> NoReturn:
+    """Replace this program by a new run of its command line."""
+    change_directory(directory)
+    atexit._run_exitfuncs()  # execve would skip the exit hooks
+    sys.stdout.flush()
+    for descriptor in environ.get(PIPE_VARIABLE, "").split():
+        os.set_inheritable(int(descriptor), True)
+    if not IS_POSIX:  # there, execve would exit with 0 at once
+        sys.exit(subprocess.call(process_command(), env=environ))  # noqa: S603 - the same command
+    os.execve(sys.executable, process_command(), environ)  # noqa: S606 - the same command
 
 
 def working_directory() -> str:

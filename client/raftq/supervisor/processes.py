@@ -16,10 +16,10 @@ from typing import Final
 from raftq.platforms import exited_child, has_exited, is_stopped, memory_file, parents
 from raftq.supervisor import orphan_guard
 from raftq.supervisor.busy_leases import BusyLeases
+from raftq.supervisor.command_line import PIPE_VARIABLE
 from raftq.transport.event_loop import try_to_start
 from raftq.worker.shared_state import SIZE_BYTES, SharedState
 
-PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
 # A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being terminated.
 # Without it, the supervisor would consider the worker frozen.
 CLEANING_UP: Final = b"e"

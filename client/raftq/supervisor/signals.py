@@ -8,10 +8,8 @@ With ``--processes``, :func:`supervise` is the main loop, and passes signals to 
 it, a :class:`SignalledWorker` runs the only worker, and both ``restart`` and ``replace`` execute the command again.
 """
 
-import atexit
 import os
 import signal
-import sys
 import time
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
@@ -20,7 +18,12 @@ from functools import partial
 from signal import Signals
 from typing import Final, Literal, NoReturn
 
-from raftq.supervisor.command_line import change_directory, process_command, working_directory
+from raftq.supervisor.command_line import (
+    change_directory,
+    execute_again,
+    process_command,
+    working_directory,
+)
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S, MIN_HEARTBEAT_TIMEOUT_S, StopMode
 from raftq.supervisor.processes import WorkerProcess, reap_orphans
@@ -183,12 +186,8 @@ def reexec(directory: str) -> NoReturn:
     The signals of ``raftq work`` are blocked first, so that they stay pending until the new program handles them.
     SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
-    change_directory(directory)
-    atexit._run_exitfuncs()  # execv would skip the exit hooks
-    sys.stdout.flush()
     signal.pthread_sigmask(signal.SIG_BLOCK, {Signals.SIGUSR2, *_ACTIONS} - _STOP_SIGNALS)
-    command = process_command()
-    os.execv(command[0], command)  # noqa: S606 - the same command
+    execute_again(directory, os.environ)
 
 
 def _has_terminal() -> bool:
