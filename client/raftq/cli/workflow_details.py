@@ -146,3 +146,12 @@ def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
     )
     more = f" and {sum(map(len, runs[_MAX_NAMED:]))} more" if len(runs) > _MAX_NAMED else ""
     return f"these steps run again: {names}{more}"
+
+
+def repeated_work(steps: Iterable["TimelineStep"]) -> str:
+    """Return how many of the steps and children that a fork runs again have finished, or "" if none has."""
+    kinds = Counter(it.kind for it in steps if it.state == "done" and it.kind != "timer")
+    counts = {("step", "steps"): kinds.pop("step", 0), ("child", "children"): kinds.total()}
+    work = " and ".join(f"{count} {nouns[count > 1]}" for nouns, count in counts.items() if count)
+    verb = "has" if sum(counts.values()) == 1 else "have"
+    return work and f"that repeats {work} that {verb} finished, with new idempotency keys"

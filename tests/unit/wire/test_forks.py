@@ -238,7 +238,7 @@ def test_fork_advice_names_the_workflow_to_fork():
 
 
 def test_failed_child_refusal_names_the_parent():
-    assert failed_child_refusal("a", "b").endswith("raftq requeue b")
+    assert "(raftq requeue b)" in failed_child_refusal("a", "b")
 
 
 def test_refusal_reason_names_work_that_began_after_the_failure() -> None:

@@ -22,6 +22,7 @@ from raftq.wire.journal.entries import (
     JournalEntry,
     Waits,
     decode_waits,
+    failed_child_refusal,
     run_of,
 )
 from raftq.wire.journal.forks import ForkOf, Standing
@@ -356,7 +357,8 @@ def requeue_refusal(task: wire.Task) -> str:
         needs_fork = task.reason_code == "needs_fork"
         return forks.fork_advice(task.id, why, origin.id if origin else "") if needs_fork else ""
     if task.parent:
-        return forks.fork_advice(task.id, "it is a child that has ended", task.parent)
+        ended = forks.fork_advice(task.id, "it is a child that has ended", task.parent)
+        return failed_child_refusal(task.id, task.parent) if task.state == "failed" else ended
     if task.after_needs:
         return fork_refusal(task)
     if not task.cancelled:
