@@ -46,6 +46,7 @@ from raftq.workflows.commands import Command
 from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.journal import NO_ROOM
 from raftq.workflows.values import to_raw
+from raftq.workflows.variables import SharedVariables
 
 # When a step fails and will be retried, the journal stores at most this many characters of the error.
 MAX_RETRY_ERROR_CHARS: Final = 300
@@ -64,6 +65,7 @@ class StepCall(NamedTuple):
     config: JobConfig
     # Called after each attempt. It warns if an object that the step shares with the workflow's body has changed.
     check_arguments: Callable[[], None] | None
+    variables: SharedVariables | None
 
     def is_final(self, error: BaseException | None, failures: int) -> bool:
         """Return whether this error ends the step's retries. ``failures`` is the number of earlier failures."""
@@ -190,6 +192,7 @@ class Attempt:
         self._command = command
         self._output = output
         self._step: StepCall = command.action
+        self._variables = self._step.variables
         self._failures = command.failures
         self._has_undo = command.undo is not None
         self._on_end: Callable[[wire.Event], None] | None = on_end
@@ -281,15 +284,23 @@ class Attempt:
         if on_end is None:
             return
         if (flushed := self._output.close()) is None:
-            on_end(event)
+            on_end(self._with_change(event))
         else:
-            flushed.add_done_callback(lambda _: on_end(self._unless_output_is_lost(event)))
+            flushed.add_done_callback(
+                lambda _: on_end(self._with_change(self._unless_output_is_lost(event)))
+            )
 
     def _unless_output_is_lost(self, event: wire.Event) -> wire.Event:
         error = self._output.error
         if error is None or not isinstance(event, wire.Done):
             return event
         return wire.Failed(event.number, store_error(error))
+
+    def _with_change(self, event: wire.Event) -> wire.Event:
+        """Add the variable of the body that the step has changed. Its work is done, so only a replay stops for that."""
+        if self._variables is not None and isinstance(event, wire.Done | wire.Failed):
+            event.changed = self._variables.changed
+        return event
 
     def _is_cancelled(self) -> bool:
         return self.is_workflow_cancelled or self._interruption is not None
@@ -319,6 +330,7 @@ class Attempt:
             )
         )
         call = self._call_async if self._step.is_async else self._call_in_thread
+        note_change = self._variables and self._variables.watch()
         try:
             result = await self._threads.await_(
                 self._shared.call_async(self._limit, call) if self._shared else call()
@@ -326,6 +338,8 @@ class Attempt:
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
             return self._event_for(only_error(error))
         finally:
+            if note_change is not None:
+                note_change()
             if self._step.check_arguments is not None:
                 self._step.check_arguments()
         try:

@@ -16,14 +16,16 @@ from itertools import chain
 from typing import Any, Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from raftq.jobs.serialization.codec import Memo
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import JournalEntry, Row
 from raftq.workflows import matching
 from raftq.workflows.child_counts import ChildCounts
-from raftq.workflows.compatibility import CodeChanged
+from raftq.workflows.compatibility import IF_HARMLESS, CodeChanged
 from raftq.workflows.fork_point import ForkPoint
+from raftq.workflows.inputs import Captures
 from raftq.workflows.loop import BodyLoop, OrderedFuture
 from raftq.workflows.matching import describe, is_optional
 
@@ -44,6 +46,8 @@ class Command(OrderedFuture):
     # The command's first number in the journal. It stays the same when a requeue assigns a new ``number``.
     first_number = 0
     key = ""  # the idempotency key
+    is_exact = True  # the option ``exact``
+    code: object = None  # of a step's function; it tells apart lambdas, which share a name
     # The JSON of a step's result and its decoded value, so that the worker that ran the step need not decode it again.
     known_result: tuple[msgspec.Raw, Any] | None = None
     # For a timer, the time at which it fires. For a step, the time of its next attempt.
@@ -116,6 +120,15 @@ class Command(OrderedFuture):
                 self._commands.cancelled_timers.append(self.number)
         return super().cancel(msg)
 
+    def check_can_skip(self, ending: wire.Done | wire.Failed) -> None:
+        """Raise CodeChanged if this step has changed a variable of the body. Call this only during replay."""
+        if ending.changed and self.is_exact:
+            raise CodeChanged(
+                f"step {ending.number}, {self.row.name}, has changed the workflow's variable {ending.changed},"
+                f" which a replay does not repeat; {IF_HARMLESS}; otherwise let the step return the value",
+                ending.number,
+            )
+
     def result_in(self, done: wire.Done, memo: Callable[[str], Memo]) -> Any:
         """Decode this command's result. Raises CodeChanged if it does not have the type that the code expects."""
         known, self.known_result = self.known_result, None
@@ -152,6 +165,7 @@ class Commands:
         self.last_recorded: Command | None = None
         # The loop's ``event_count`` when the body last began work or answered an update.
         self.last_asked_at = 0
+        self.captures = Captures()  # of the current replay
         self._redone_ms = 0  # the time of the last ``Redo`` event
 
     def unfinished(self) -> Iterator[Command]:
@@ -254,6 +268,9 @@ class Commands:
         timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
         for index, row in enumerate(entry.commands):
             command = timers.get(index) or self._command_for(row, describe_state)
+            if row.kind == "step" and command.is_exact:
+                digests = row.digest, command.row.digest
+                self.captures.note(self.count + 1, row.name, command.code, digests)
             self._open(command, row)
             if command.kind == "timer" and command.cancelled():
                 # This workflow is a fork. The timer comes from the original workflow's journal, but the fork's code has
@@ -279,6 +296,10 @@ class Commands:
             self.pending[command] = None
         if command is None and is_optional(row):
             return self.placeholder(row.digest)
+        if command is None and matching.command_for(replace(row, inputs=""), self.pending):
+            raise CodeChanged(
+                f"step {self.count + 1}, {describe(row)}, now has other values in its arguments; {IF_HARMLESS}"
+            )
         if command is None:
             text = f"step {self.count + 1} was {describe(row)}, but now {describe_state()}"
             if row.name and any(asked.row.name == row.name for asked in self.pending):

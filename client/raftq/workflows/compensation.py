@@ -33,6 +33,7 @@ class Compensation:
                 undoing = command.undo(result)
                 command.undoing = undoing
                 undoing.key = key
+                undoing.decode = None  # nothing reads the result
                 undoing.row.undoes = command.first_number
             await undoing
             self.undos.pop(command, None)

@@ -18,6 +18,7 @@ import msgspec
 
 from raftq.wire.journal.entries import SIGNAL_TIMEOUT, JournalEntry, Row, name_hashes
 from raftq.workflows.compatibility import CodeChanged
+from raftq.workflows.inputs import inputs_match
 from raftq.workflows.values import outlines_match
 
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -50,7 +51,11 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
             continue
         if asked.digest == row.digest and asked.arguments == row.arguments:
             return command
-        if similar is None and outlines_match(row.arguments, asked.arguments):
+        if (
+            similar is None
+            and outlines_match(row.arguments, asked.arguments)
+            and inputs_match(row.inputs, asked.inputs)
+        ):
             similar = command
     return similar
 

@@ -8,9 +8,11 @@ from datetime import UTC, datetime
 import pytest
 
 import raftq
+from raftq.client.sync_client import bridge_of
 from raftq.jobs.config import JobOptions
 from raftq.jobs.functions import JobFunction
 from raftq.testing import InMemoryApp
+from raftq.workflows.journal import read_journal
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 ENQUEUES = {"enqueue", "batch", "then", "flow.child", "flow.map", "flow.enqueue"}
@@ -84,6 +86,8 @@ TABLE = [
     *[("flow.options", name, RETRIES[name], {"flow.step"}, RETRY_EFFECTS[name]) for name in RETRIES],
     ("flow.options", "name", "other", IN_FLOW, lambda case: case.steps()[0] == "other"),
     ("flow.options", "undo", undo, IN_FLOW, lambda case: case.steps()[-1].endswith("undo")),
+    # A wait has nothing to compare, so a whole workflow can use such a copy of its flow.
+    ("flow.options", "exact", False, WAYS["flow.options"], lambda case: not case.is_exact()),
 ]  # fmt: skip
 
 
@@ -103,7 +107,11 @@ class Case:
     def steps(self):
         return [step.name for step in self._handle.read().steps]
 
-    async def _work(self, _item: int = 0) -> None:
+    def is_exact(self):
+        entries = bridge_of(self.app.client).run(lambda it: read_journal(it, self._handle.id))
+        return any(row.inputs for entry in entries for row in entry.commands)
+
+    async def _work(self, _item: object = 0) -> None:
         self.runs.append("began")
         if self._name == "timeout":
             with suppress(asyncio.CancelledError):
@@ -141,10 +149,10 @@ class Case:
             "batch": batch,
             "schedule": lambda: None,
             "then": lambda: raftq.current_job().then(work),
-            "flow.step": lambda: flow.step(work),
-            "flow.child": lambda: flow.child(work),
-            "flow.map": lambda: flow.map(work, [1], return_exceptions=True),
-            "flow.enqueue": lambda: flow.enqueue(work),
+            "flow.step": lambda: flow.step(work, [1]),
+            "flow.child": lambda: flow.child(work, [1]),
+            "flow.map": lambda: flow.map(work, [[1]], return_exceptions=True),
+            "flow.enqueue": lambda: flow.enqueue(work, [1]),
             "flow.receive": lambda: flow.receive("go"),
             "flow.sleep": lambda: flow.sleep(1),
             "flow.compensate": lambda: flow.compensate(),  # noqa: PLW0108 - a job has no flow

@@ -168,9 +168,9 @@ def test_replay_notices_changed_value_inside_argument(app, jobs, wrap, old, new)
     assert handle.status().state == "finished"
 
 
-@pytest.mark.parametrize("new", [{"pear": 1}, {}])
-def test_replay_compares_only_dict_keys_that_both_arguments_have(app, jobs, new):
-    # The reference names this limit.
+@pytest.mark.parametrize("new", [{"pear": 1, "plum": 1}, {}])
+def test_replay_compares_only_shared_keys_of_dicts_of_other_sizes(app, jobs, new):
+    # The manual names this limit: a deploy may add a field, and a rollback removes it.
     def release(basket):
         async def order(flow) -> str:
             result = await flow.step(str, basket)

@@ -156,23 +156,6 @@ def test_replay_stops_at_other_database_row(app, jobs):
         handle.check()
 
 
-def test_replay_compares_long_list_only_by_its_length(app, jobs):
-    prices = [1, 2, 3, 4]
-
-    @app.workflow
-    async def bill(flow) -> None:
-        await flow.step(sum, prices)
-        await flow.sleep("1d")
-
-    handle = bill.enqueue()
-    jobs.advance()
-    prices[0] = 9
-    handle.check()
-    prices.append(5)
-    with pytest.raises(raftq.CodeChanged):
-        handle.check()
-
-
 def test_replay_accepts_new_fields_and_other_sleeps(app, jobs):
     @dataclass
     class Old:

@@ -1,0 +1,122 @@
+"""Notice that a replay would give a stored result to a call with other inputs. No I/O.
+
+If each call of a replay has the recorded inputs, the replay is an execution that could have happened. But a deploy may
+add a field to an argument, or edit a step and what it captures. The journal has no room for the inputs themselves, so
+it has hashes, which tell such a deploy from other data:
+
+- Arguments of the same *form* must be equal. The form is what a deploy changes: the names of the arguments, how many
+  dict keys each has, and the fields of the records' classes. It omits which keys a dict has, because keys can be data.
+- Arguments of another form must agree in the fields that all their rows have in both versions.
+- What a step captures may differ, because it may be a client with a new token. But two calls may not swap it.
+
+Journals store these hashes, so their computation may never change.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice
+from typing import Any, Final
+
+from raftq.jobs.serialization.alignment import parts_in
+from raftq.jobs.serialization.records import SCALARS, compared_field_names
+from raftq.workflows.compatibility import IF_HARMLESS, CodeChanged
+from raftq.workflows.values import digest_of
+
+MAX_FIELDS: Final = (
+    10  # with a hash of their own; the rows of 200 calls must fit into one journal entry
+)
+_MAX_PATHS: Final = 100  # at which such fields are sought
+# ``Captures`` compares so many calls. A digest has 32 bits, so among many more, two could be equal by chance.
+MAX_DIFFERING_CALLS: Final = 500
+
+
+def inputs_of(given: Iterable[object], shown: Mapping[str, Any], outline: Any) -> str:
+    """Return the ``Row.inputs`` of a call: hashes of the form, of the values and of some fields, joined by spaces.
+
+    ``shown`` has the arguments ``given`` as JSON types. The result is "" if their ``outline`` is exact.
+    """
+    if outline.keys() == shown.keys() and SCALARS.issuperset(map(type, shown.values())):
+        return ""
+    classes = set(map(type, parts_in([*given])))
+    form = {
+        "keys": {name: _count_keys(value) for name, value in shown.items()},
+        "records": sorted(filter(None, map(_names_in, classes))),
+    }
+    hashes = [digest_of(form), digest_of(shown)]
+    if outline != shown and not any(map(_may_shift_fields, classes)):
+        for path, values in islice(_fields_in(shown), MAX_FIELDS):
+            hashes.append(f"{digest_of({'path': path})}={digest_of({'values': values})}")
+    return " ".join(hashes)
+
+
+def _count_keys(json: Any) -> int:
+    count, parts = 0, [json]
+    for part in parts:
+        if type(part) is dict:
+            count += len(part)
+            parts += part.values()
+        elif type(part) in (list, tuple):
+            parts += part
+    return count
+
+
+def _names_in(cls: Any) -> list[str]:
+    """Return the names of a record's fields, and their JSON aliases; [] for any other class."""
+    names = compared_field_names(cls) or (issubclass(cls, tuple) and getattr(cls, "_fields", ()))
+    infos = getattr(cls, "__pydantic_fields__", {}).values()
+    aliases = [info.serialization_alias or "" for info in infos]
+    return [*(names or ()), *aliases, *getattr(cls, "__struct_encode_fields__", ())]
+
+
+def _may_shift_fields(cls: type) -> bool:
+    """Return whether a new field can move the others: in a record that is an array, or in a sorted set of records."""
+    is_array = getattr(getattr(cls, "__struct_config__", None), "array_like", False)
+    return is_array or hasattr(cls, "_fields") or issubclass(cls, set | frozenset)
+
+
+def _fields_in(shown: Mapping[str, Any]) -> Iterator[tuple[list[str | None], list[Any]]]:
+    """Yield paths with all the scalars at each, the shortest first. None in a path stands for each item of a list."""
+    found: list[tuple[list[str | None], list[Any]]] = [
+        ([name], [value]) for name, value in shown.items() if type(value) not in SCALARS
+    ]
+    for path, values in islice(found, _MAX_PATHS):
+        if SCALARS.issuperset(map(type, values)):
+            yield path, values
+            continue
+        if lists := [value for value in values if type(value) in (list, tuple)]:
+            found.append(([*path, None], [*chain.from_iterable(lists)]))
+        if rows := [value for value in values if type(value) is dict]:
+            keys = sorted(set(rows[0]).intersection(*rows), key=str)[:_MAX_PATHS]
+            found += [([*path, key], [row[key] for row in rows]) for key in keys]
+
+
+def inputs_match(recorded: str, asked: str) -> bool:
+    """Return whether two calls differ at most in fields that only one has. Either may lack ``Row.inputs``."""
+    old, new = recorded.split(), asked.split()
+    if old[:1] == new[:1]:
+        return old[:2] == new[:2]
+    fields = {field.partition("=")[0]: field for field in old[2:]}
+    return all(fields.get(field.partition("=")[0], field) == field for field in new[2:])
+
+
+class Captures:
+    """Notices that the calls of a function capture the recorded values in another order, as in a loop over a set."""
+
+    def __init__(self) -> None:
+        # Of the calls whose digest differs from the recorded one: (code, digest), and for the former, the number.
+        self._recorded: dict[tuple[object, str], int] = {}
+        self._asked: set[tuple[object, str]] = set()
+
+    def note(self, number: int, name: str, code: object, digests: tuple[str, str]) -> None:
+        """Note the recorded and the new digest of a step whose function has ``code``. Raises CodeChanged."""
+        recorded, asked = [(code, digest) for digest in digests]
+        if recorded == asked or len(self._recorded) >= MAX_DIFFERING_CALLS:
+            return
+        self._recorded.setdefault(recorded, number)
+        self._asked.add(asked)
+        if asked in self._recorded or recorded in self._asked:
+            first = min(at for (other, _), at in self._recorded.items() if other is code)
+            raise CodeChanged(
+                f"from step {first} on, the calls of {name} capture their values in another order,"
+                f" as in a loop over a set; {IF_HARMLESS}",
+                first,
+            )
