@@ -49,14 +49,18 @@ def inputs_of(given: Iterable[object], shown: Mapping[str, Any], outline: Any) -
 
 
 def _count_keys(json: Any) -> int:
-    count, parts = 0, [json]
-    for part in parts:
-        if type(part) is dict:
-            count += len(part)
-            parts += part.values()
-        elif type(part) in (list, tuple):
-            parts += part
+    count, level = 0, [json]
+    while not SCALARS.issuperset(map(type, level)):
+        lists, rows = _lists_and_dicts(level)
+        count += sum(map(len, rows))
+        level = [*chain(*lists, *map(dict.values, rows))]
     return count
+
+
+def _lists_and_dicts(values: list[Any]) -> tuple[list[Any], list[dict[str, Any]]]:
+    parts = [value for value in values if type(value) not in SCALARS]
+    lists = [part for part in parts if type(part) in (list, tuple)]
+    return lists, [part for part in parts if type(part) is dict]
 
 
 def _names_in(cls: Any) -> list[str]:
@@ -82,9 +86,10 @@ def _fields_in(shown: Mapping[str, Any]) -> Iterator[tuple[list[str | None], lis
         if SCALARS.issuperset(map(type, values)):
             yield path, values
             continue
-        if lists := [value for value in values if type(value) in (list, tuple)]:
-            found.append(([*path, None], [*chain.from_iterable(lists)]))
-        if rows := [value for value in values if type(value) is dict]:
+        lists, rows = _lists_and_dicts(values)
+        if lists:
+            found.append(([*path, None], [*chain(*lists)]))
+        if rows:
             keys = sorted(set(rows[0]).intersection(*rows), key=str)[:_MAX_PATHS]
             found += [([*path, key], [row[key] for row in rows]) for key in keys]
 
