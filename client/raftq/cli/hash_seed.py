@@ -6,11 +6,14 @@ it is public, and lets an attacker craft keys that make dicts slow. Workers with
 
 import os
 import sys
+from collections.abc import Iterable
 from pathlib import PurePath
 from typing import Final
 
 import click
 
+from raftq.app import App
+from raftq.jobs.definition import spec_of
 from raftq.supervisor.command_line import execute_again, working_directory
 
 HASH_SEED: Final = "1"  # waiting workflows depend on it, so it may never change
@@ -24,10 +27,13 @@ class Start:
         self._directory = working_directory()
         self._is_command = _is_command()
 
-    def use_shared_hash_seed(self) -> None:
-        """Execute the command again with the shared seed, unless the user has chosen one."""
+    def use_shared_hash_seed(self, apps: Iterable[App]) -> None:
+        """If the apps have workflows, execute the command again with the shared seed, unless the user has set one."""
+        has_workflows = any(
+            spec_of(it).is_workflow for app in apps for it in app.functions.values()
+        )
         chosen = self._environ.get("PYTHONHASHSEED")
-        if not self._is_command or chosen == "random":
+        if not (has_workflows and self._is_command) or chosen == "random":
             return
         if sys.flags.ignore_environment:
             raise click.UsageError(

@@ -47,6 +47,8 @@ class Command(OrderedFuture):
     first_number = 0
     key = ""  # the idempotency key
     is_exact = True  # the option ``exact``
+    # Computes ``row.inputs``. That is put off, because a replay needs it only if the digests differ.
+    hash_inputs: Callable[[], str] | None = None
     code: object = None  # of a step's function; it tells apart lambdas, which share a name
     # The JSON of a step's result and its decoded value, so that the worker that ran the step need not decode it again.
     known_result: tuple[msgspec.Raw, Any] | None = None
@@ -119,6 +121,12 @@ class Command(OrderedFuture):
             if self.kind == "timer" and self._commands.open.pop(self.number, None) is not None:
                 self._commands.cancelled_timers.append(self.number)
         return super().cancel(msg)
+
+    def complete_row(self) -> Row:
+        """Return the row with its ``inputs``."""
+        if self.hash_inputs is not None:
+            self.row.inputs, self.hash_inputs = self.hash_inputs(), None
+        return self.row
 
     def check_can_skip(self, ending: wire.Done | wire.Failed) -> None:
         """Raise CodeChanged if this step has changed a variable of the body. Call this only during replay."""
@@ -205,7 +213,7 @@ class Commands:
     def close(self) -> None:
         """Drop the calls, which may hold large arguments."""
         for command in self.unfinished():
-            command.action = None
+            command.action = command.hash_inputs = None
         self.last_recorded = None
 
     # --- entries --------------------------------------------------------------------------------
@@ -243,7 +251,7 @@ class Commands:
         self.count += 1
         del self.pending[command]
         self.open[self.count] = command
-        command.row = row
+        command.row, command.hash_inputs = row, None
         command.number = self.count
         command.refusal = None
         command.first_number = command.first_number or command.number

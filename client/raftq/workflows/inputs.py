@@ -14,7 +14,7 @@ Journals store these hashes, so their computation may never change.
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftq.jobs.serialization.alignment import parts_in
 from raftq.jobs.serialization.records import SCALARS, compared_field_names
@@ -27,6 +27,9 @@ MAX_FIELDS: Final = (
 _MAX_PATHS: Final = 100  # at which such fields are sought
 # ``Captures`` compares so many calls. A digest has 32 bits, so among many more, two could be equal by chance.
 MAX_DIFFERING_CALLS: Final = 500
+
+# A path of keys and indexes, in which None stands for each item of a list, and all the values at that path.
+_Field: TypeAlias = tuple[list[object], list[Any]]
 
 
 def inputs_of(given: Iterable[object], shown: Mapping[str, Any], outline: Any) -> str:
@@ -42,8 +45,8 @@ def inputs_of(given: Iterable[object], shown: Mapping[str, Any], outline: Any) -
         "records": sorted(filter(None, map(_names_in, classes))),
     }
     hashes = [digest_of(form), digest_of(shown)]
-    if outline != shown and not any(map(_may_shift_fields, classes)):
-        for path, values in islice(_fields_in(shown), MAX_FIELDS):
+    if not any(map(_may_shift_fields, classes)):
+        for path, values in islice(_fields_in([*_omitted(outline, shown, [])]), MAX_FIELDS):
             hashes.append(f"{digest_of({'path': path})}={digest_of({'values': values})}")
     return " ".join(hashes)
 
@@ -65,23 +68,39 @@ def _lists_and_dicts(values: list[Any]) -> tuple[list[Any], list[dict[str, Any]]
 
 def _names_in(cls: Any) -> list[str]:
     """Return the names of a record's fields, and their JSON aliases; [] for any other class."""
-    names = compared_field_names(cls) or (issubclass(cls, tuple) and getattr(cls, "_fields", ()))
+    names = compared_field_names(cls) or _tuple_fields(cls)
     infos = getattr(cls, "__pydantic_fields__", {}).values()
     aliases = [info.serialization_alias or "" for info in infos]
-    return [*(names or ()), *aliases, *getattr(cls, "__struct_encode_fields__", ())]
+    return [*names, *aliases, *getattr(cls, "__struct_encode_fields__", ())]
+
+
+def _tuple_fields(cls: type) -> tuple[str, ...]:
+    names = getattr(cls, "_fields", ())
+    return names if issubclass(cls, tuple) and isinstance(names, tuple) else ()
 
 
 def _may_shift_fields(cls: type) -> bool:
     """Return whether a new field can move the others: in a record that is an array, or in a sorted set of records."""
     is_array = getattr(getattr(cls, "__struct_config__", None), "array_like", False)
-    return is_array or hasattr(cls, "_fields") or issubclass(cls, set | frozenset)
+    return bool(is_array or _tuple_fields(cls) or issubclass(cls, set | frozenset))
 
 
-def _fields_in(shown: Mapping[str, Any]) -> Iterator[tuple[list[str | None], list[Any]]]:
-    """Yield paths with all the scalars at each, the shortest first. None in a path stands for each item of a list."""
-    found: list[tuple[list[str | None], list[Any]]] = [
-        ([name], [value]) for name, value in shown.items() if type(value) not in SCALARS
-    ]
+def _omitted(outline: Any, json: Any, path: list[object]) -> Iterator[_Field]:
+    """Yield the lists and dicts in a value whose contents its outline lacks."""
+    if type(json) not in (dict, list, tuple):
+        return
+    if isinstance(outline, str) or len(outline) != len(json):
+        yield path, [json]
+    elif type(json) is dict:
+        for (key, item), short in zip(json.items(), outline.values(), strict=True):
+            yield from _omitted(short, item, [*path, key])
+    else:
+        for index, item in enumerate(json):
+            yield from _omitted(outline[index], item, [*path, index])
+
+
+def _fields_in(found: list[_Field]) -> Iterator[_Field]:
+    """Yield the fields of scalars within these fields, level by level."""
     for path, values in islice(found, _MAX_PATHS):
         if SCALARS.issuperset(map(type, values)):
             yield path, values
@@ -107,19 +126,19 @@ class Captures:
     """Notices that the calls of a function capture the recorded values in another order, as in a loop over a set."""
 
     def __init__(self) -> None:
-        # Of the calls whose digest differs from the recorded one: (code, digest), and for the former, the number.
+        # Of the calls whose digest differs from the recorded one: the function and the digest, and the step's number.
         self._recorded: dict[tuple[object, str], int] = {}
         self._asked: set[tuple[object, str]] = set()
 
     def note(self, number: int, name: str, code: object, digests: tuple[str, str]) -> None:
         """Note the recorded and the new digest of a step whose function has ``code``. Raises CodeChanged."""
-        recorded, asked = [(code, digest) for digest in digests]
+        recorded, asked = [((name, code), digest) for digest in digests]
         if recorded == asked or len(self._recorded) >= MAX_DIFFERING_CALLS:
             return
         self._recorded.setdefault(recorded, number)
         self._asked.add(asked)
         if asked in self._recorded or recorded in self._asked:
-            first = min(at for (other, _), at in self._recorded.items() if other is code)
+            first = min(at for (other, _), at in self._recorded.items() if other == (name, code))
             raise CodeChanged(
                 f"from step {first} on, the calls of {name} capture their values in another order,"
                 f" as in a loop over a set; {IF_HARMLESS}",

@@ -29,6 +29,8 @@ class _Asked(Protocol):
     is_placeholder: bool
     signal_names: tuple[str, ...]
 
+    def complete_row(self) -> Row: ...
+
 
 C = TypeVar("C", bound=_Asked)
 
@@ -54,7 +56,7 @@ def command_for(row: Row, pending: Iterable[C]) -> C | None:
         if (
             similar is None
             and outlines_match(row.arguments, asked.arguments)
-            and inputs_match(row.inputs, asked.inputs)
+            and inputs_match(row.inputs, command.complete_row().inputs)
         ):
             similar = command
     return similar

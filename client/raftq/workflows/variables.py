@@ -1,20 +1,21 @@
 """Notice that a step changes a variable of its workflow's body. A replay skips the step, and so would lose that change.
 
-A step can assign a variable with ``nonlocal``, or change the list, dict or set in it. A change within any other object
-is ignored, because that may be a client, which a step is free to change.
+A step can assign a variable with ``nonlocal``, or change the container in it. A change within any other object is
+ignored, because that may be a client, which a step is free to change.
 """
 
+import operator
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import CellType, CodeType, FrameType, FunctionType
-from typing import Final
+from typing import Any, Final
 
-from raftq.jobs.serialization.stored_errors import to_json_types
+from raftq.jobs.serialization.records import IMMUTABLE, compared_field_names
 from raftq.workflows.loop import BodyLoop
 
-_CONTAINERS: Final = (list, dict, set, deque)
+_COLLECTIONS: Final = (list, tuple, set, deque, bytearray)
 
 
 class SharedVariables:
@@ -28,28 +29,52 @@ class SharedVariables:
 
     def watch(self) -> Callable[[], None]:
         """Call this before an attempt, and the returned function after it."""
-        event_count, before = self._loop.event_count, self._states()
+        event_count, before = self._loop.event_count, self._contents()
 
         def note_change() -> None:
             # If the body has run meanwhile, it may have made the change itself.
-            after = self._states() if self._loop.event_count == event_count else {}
-            for name, (value, contents) in after.items():
-                if name in before and (value is not before[name][0] or contents != before[name][1]):
+            after = self._contents() if self._loop.event_count == event_count else {}
+            for name in filter(before.__contains__, after):
+                old, new = before[name], after[name]
+                if len(old) != len(new) or any(map(operator.is_not, old, new)):
                     self.changed = name
 
         return note_change
 
-    def _states(self) -> dict[str, tuple[object, object]]:
-        states: dict[str, tuple[object, object]] = {}
+    def _contents(self) -> dict[str, list[object]]:
+        contents = {}
         for name, cell in self._cells.items():
-            try:
-                value = cell.cell_contents
-            except ValueError:  # it is not assigned yet
-                value = cell
             with suppress(RuntimeError):  # the thread of another step is changing it
-                is_container = isinstance(value, _CONTAINERS)
-                states[name] = value, (len(value), to_json_types(value)) if is_container else None
-        return states
+                contents[name] = _parts_of(_value_in(cell))
+        return contents
+
+
+def _value_in(cell: CellType) -> object:
+    """Return the value of a variable, or else the cell itself if the variable is not assigned yet."""
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return cell
+
+
+def _parts_of(value: object) -> list[object]:
+    """Return a value and, if it is a container, all that it contains, with the fields of the records in it."""
+    parts: list[Any] = [value]
+    seen = set()
+    for part in parts:
+        cls: Any = type(part)
+        if cls in IMMUTABLE or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if issubclass(cls, dict):
+            parts += [*part, *part.values()]
+        elif issubclass(cls, _COLLECTIONS):
+            parts += part
+        elif part is not value and (names := compared_field_names(cls)):
+            # Prefer ``__dict__``, because reading an attribute of an ORM's row may query its database.
+            fields = getattr(part, "__dict__", None)
+            parts += [fields.get(name) if fields else getattr(part, name, None) for name in names]
+    return parts
 
 
 def callers() -> list[CodeType]:
@@ -62,22 +87,24 @@ def callers() -> list[CodeType]:
     return found
 
 
-def shared_variables(
-    function: object, body: Iterable[CodeType], loop: BodyLoop
-) -> SharedVariables | None:
-    """Return what a function captures from the functions in ``body``, and from those that are calling this one.
+def shared_variables(step: Any, body: Iterable[CodeType], loop: BodyLoop) -> SharedVariables | None:
+    """Return what a step captures from the functions in ``body``, and from those that are calling this one.
 
-    Its other variables belong to the process, like globals.
+    That includes what the functions that it captures do. Its other variables belong to the process, like globals.
     """
-    if not isinstance(function, FunctionType) or not function.__closure__:
+    if not isinstance(step, FunctionType) or not (step.__closure__ or step.__defaults__):
         return None
-    code = function.__code__
-    names = {
-        name
-        for outer in (*body, *callers())
-        if code.co_qualname.startswith(f"{outer.co_qualname}.")
-        for name in outer.co_cellvars
-    }
-    captured = zip(code.co_freevars, function.__closure__, strict=True)
-    cells = {name: cell for name, cell in captured if name in names}
+    running, functions = [*body, *callers()], [step]
+    cells: dict[str, CellType] = {}
+    for function in functions:
+        code = function.__code__
+        owners = [it for it in running if code.co_qualname.startswith(f"{it.co_qualname}.")]
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            if any(name in owner.co_cellvars for owner in owners):
+                cells[name] = cell
+            if type(value := _value_in(cell)) is FunctionType and value not in functions:
+                functions.append(value)
+        if owners:  # as in ``lambda sent=sent: …``
+            names = reversed(code.co_varnames[: code.co_argcount])
+            cells |= zip(names, map(CellType, reversed(function.__defaults__ or ())), strict=False)
     return SharedVariables(cells, loop) if cells else None

@@ -40,10 +40,14 @@ class Withheld:
             self._stored += entry.withheld
             self.unstored = []
 
-    def readable(self) -> list[Done]:
-        """Return the stored results that the body has not got yet. Raises CodeChanged if it still cannot get one."""
-        steps = self._commands.open
-        self._stored = [done for done in self._stored if done.number in steps]
-        for done in self._stored:
-            steps[done.number].result_in(done, self._memo)
+    def waiting(self) -> list[Done]:
+        """Return the stored results that the body has not got yet."""
+        self._stored = [done for done in self._stored if done.number in self._commands.open]
         return self._stored
+
+    def check(self) -> None:
+        """Raise CodeChanged if the body cannot get one of the waiting results."""
+        for done in self.waiting():
+            step = self._commands.open[done.number]
+            step.result_in(done, self._memo)
+            step.check_can_skip(done)

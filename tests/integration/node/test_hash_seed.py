@@ -118,3 +118,9 @@ def test_check_against_replays_with_the_seed_of_the_workers(site):
     with site.worker(*RAFTQ, "work", "shop"):
         names["order"].enqueue().send("begin", wait=50)
     assert site.run(*RAFTQ, "check", "--against", "shop").stdout.startswith("OK")
+
+
+def test_check_against_needs_no_seed_without_workflows(site):
+    (site.folder / "shop.py").write_text(SHOP)
+    checked = site.run(sys.executable, "-E", "-m", "raftq", "check", "--against", "shop")
+    assert checked.stdout.startswith("OK")

@@ -2,17 +2,19 @@
 
 import asyncio
 import contextlib
+import functools
 from collections import namedtuple
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
 
+import attrs
 import msgspec
 import pydantic
 import pytest
 from tests.unit.workflows.deploys import deploy
 
 import raftq
-from raftq.workflows import inputs
+from raftq.workflows import inputs, values
 
 USERS = [f"user{number:02}" for number in range(12)]
 ROWS = [{"to": user, **dict.fromkeys("abc"[: n // 3], 1)} for n, user in enumerate(USERS)]
@@ -202,6 +204,20 @@ def test_inputs_of_equals_that_in_stored_journals():
     )
 
 
+def test_inputs_of_has_no_fields_that_the_outline_has():
+    shown = {"0": {"price": 9.95, "tags": ["a"], "to": USERS}}
+    assert len(inputs.inputs_of(shown.values(), shown, values.outline(shown)).split()) == 3
+
+
+def test_step_accepts_a_tuple_whose_fields_are_a_property(app, jobs):
+    class Row(tuple):
+        __slots__ = ()
+        _fields = property(lambda _: ("id",))
+
+    handle = deployed(app, jobs, 1, 1, lambda flow, number: flow.step(ignore, Row([number])))
+    assert handle.status().state == "finished"
+
+
 def test_row_has_no_inputs_if_its_outline_has_all_arguments(app, jobs):
     handle = deployed(app, jobs, 1, 1, lambda flow, number: flow.step(ignore, number, "a" * 99))
     (first, *_) = app.client.workflows.logs(handle.id, journal=0).journal.records
@@ -262,6 +278,17 @@ def test_replay_accepts_captured_clients_that_count_or_have_a_new_token(app, job
             await flow.step(api.get)
 
     assert deployed(app, jobs, Api("old"), new, loop).status().state == "finished"
+
+
+def test_replay_accepts_edited_defaults_of_two_partial_steps(app, jobs):
+    async def steps(flow, timeouts):
+        def charge(order, timeout=timeouts[0]) -> None: ...
+        def ship(order, timeout=timeouts[1]) -> None: ...
+
+        await flow.step(functools.partial(charge, 7))
+        await flow.step(functools.partial(ship, 7))
+
+    assert deployed(app, jobs, (10, 30), (30, 60), steps).status().state == "finished"
 
 
 def test_replay_accepts_edited_lambdas_that_swap_their_variables(app, jobs):
@@ -328,9 +355,56 @@ async def appends_and_fails(flow):
         await flow.step(mail)
 
 
+async def appends_in_a_helper(flow):
+    sent = []
+
+    def note(user):
+        sent.append(user)
+
+    await flow.step(lambda: note("ada"))
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(timeout=None):
+        return function()
+
+    return wrapper
+
+
+async def assigns_below_a_decorator(flow):
+    sent = 0
+
+    @logged
+    def mail() -> None:
+        nonlocal sent
+        sent += 1
+
+    await flow.step(mail)
+
+
+async def appends_to_a_default(flow):
+    await flow.step(lambda sent=bytearray(): sent.append(1))  # noqa: B008
+
+
+async def changes_a_dict_with_a_client(flow):
+    sent = {"client": object(), "count": 0}
+    await flow.step(lambda: sent.update(count=1))
+
+
+async def changes_a_record_in_a_list(flow):
+    sent = [Api("token")]
+    await flow.step(lambda: sent[0].get())  # noqa: PLW0108
+
+
 @pytest.mark.parametrize(
     "helper",
     [
+        appends_in_a_helper,
+        assigns_below_a_decorator,
+        appends_to_a_default,
+        changes_a_dict_with_a_client,
+        changes_a_record_in_a_list,
         appends,
         assigns,
         appends_objects,
@@ -422,6 +496,22 @@ def test_replay_ignores_a_change_that_the_body_has_made_during_the_step(app, job
         seen.append(await flow.step(abs, 1))
         await flow.step(release)
         await running
+
+    assert deployed(app, jobs, None, None, helper).status().state == "finished"
+
+
+def test_replay_ignores_a_cached_property_of_a_captured_row(app, jobs):
+    @attrs.define(slots=False)
+    class Row:
+        cents: int
+
+        @functools.cached_property
+        def euros(self):
+            return self.cents / 100
+
+    async def helper(flow, _):
+        rows = [Row(995)]
+        await flow.step(lambda: rows[0].euros)
 
     assert deployed(app, jobs, None, None, helper).status().state == "finished"
 

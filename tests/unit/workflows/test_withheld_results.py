@@ -143,3 +143,74 @@ def test_lambda_is_replaced_by_a_function_with_its_name(app, jobs, log):
     release(handle.read().steps[0].name)
     jobs.advance("1m")
     assert handle.result() == Decimal("19.90")
+
+
+def test_result_stays_ahead_of_a_timeout_that_it_has_beaten(app, jobs, stock):
+    def release(step):
+        async def order(flow) -> int:
+            async with asyncio.timeout(60):
+                return len(await flow.step(step))
+
+        return deploy(app, order)
+
+    handle = release(stock()).enqueue()
+    jobs.advance("5m")
+    release(stock(Any))
+    jobs.advance("1m")
+    assert handle.result() == 1
+
+
+def test_workflow_stays_stopped_if_the_step_has_also_changed_a_variable(app, jobs):
+    def release(hints):
+        async def order(flow) -> None:
+            sent = []
+
+            def mail():
+                sent.append("ada")
+                return Decimal(1)
+
+            mail.__annotations__ = hints
+            await flow.step(mail)
+
+        return deploy(app, order)
+
+    handle = release({}).enqueue()
+    jobs.advance()
+    release({"return": Decimal})
+    jobs.advance("1m")
+    assert "variable sent" in handle.status().error
+
+
+def test_fork_reuses_a_withheld_result(app, jobs, log, stock):
+    def release(step):
+        async def order(flow) -> None:
+            await asyncio.gather(flow.step(step), flow.step(abs, 1))
+
+        return deploy(app, order)
+
+    handle = release(stock()).enqueue()
+    jobs.advance()
+    assert "raftq fork" not in handle.status().error
+    release(stock(Any))
+    fork = handle.fork(step=2)
+    jobs.advance()
+    assert (fork.status().state, log) == ("finished", ["counted"])
+
+
+def test_results_that_need_an_entry_each_are_not_computed_again(app, jobs, log):
+    def release(hints):
+        def scan():
+            log.append("scanned")
+            return bytes(500_000)
+
+        async def order(flow) -> None:
+            await asyncio.gather(flow.step(scan), flow.step(scan))
+
+        scan.__annotations__ = hints
+        return deploy(app, order)
+
+    handle = release({}).enqueue()
+    jobs.advance()
+    release({"return": bytes})
+    jobs.advance("1m")
+    assert (handle.status().state, log) == ("finished", ["scanned"] * 2)

@@ -99,7 +99,7 @@ def _add_repairs(
             workflow.requeue_refusal = workflow.requeue_refusal.replace(
                 forks.fork_command(workflow.id), forks.fork_command(workflow.id, workflow.fork_step)
             )
-    if workflow.state == "finished" and (advice := forks.rerun_advice(steps)):
+    if workflow.state == "finished" and (advice := forks.rerun_advice(entries)):
         workflow.requeue_refusal = f"{workflow.id} cannot be requeued: it has finished. {advice}"
     if workflow.state == "failed" and entries:
         redone = [event for event in entries[-1].events if isinstance(event, Redo)]
