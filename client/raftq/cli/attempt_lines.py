@@ -24,6 +24,7 @@ def attempt_lines(attempts: "Iterable[Attempt]") -> Iterator[str]:
     for attempt in attempts:
         start = local_clock(attempt.started) if attempt.started else "?"
         took, error = span_text(attempt.started, attempt.ended), attempt.error.partition("\n")[0]
-        parts = filter(None, (start, took, attempt.outcome, attempt.worker, error))
+        snooze = attempt.reason and f"snoozed: {attempt.reason}"
+        parts = filter(None, (start, took, attempt.outcome, attempt.worker, error or snooze))
         log = [f"  {line}" for line in attempt.log.split("\n") if line]
         yield from labelled("attempt", ["  ".join(parts), *log])

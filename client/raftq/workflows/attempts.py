@@ -36,7 +36,7 @@ from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.logs.attempt_logs import attempt_log
 from raftq.worker.logs.contexts import running_task
-from raftq.worker.logs.logs import log_failed_step
+from raftq.worker.logs.logs import log_failed_step, log_snoozed_step
 from raftq.worker.outcomes.completions import snooze_reason
 from raftq.worker.outcomes.error_text import headline
 from raftq.worker.outcomes.retry_policy import RETRY_S, backoff_of
@@ -529,7 +529,10 @@ class Attempt:
         if self._is_final(error):
             return self._failed(error)
         if isinstance(error, Snooze):
-            return wire.Retry(number, error.delay_ms, snooze_reason=snooze_reason(error))
+            if reason := snooze_reason(error):
+                about = (self._environment.context.task, self._command.row.name)
+                self._loop.call_soon(log_snoozed_step, *about, reason, error.delay_ms)
+            return wire.Retry(number, error.delay_ms, snooze_reason=reason)
         pause_ms = error.delay_ms if isinstance(error, RetryError) else None
         if pause_ms is None:
             pause_ms = round(self._backoff_s(failures) * 1_000)

@@ -36,4 +36,5 @@ class Feature(NamedTuple):
 
 
 KEEPS_SIGNALS: Final = Feature(2, "A failed workflow keeps new signals for its requeue.")
-FEATURES: Final[Sequence[Feature]] = (KEEPS_SIGNALS,)
+TEXT_IN_ANY_LAYOUT: Final = Feature(2, "The history finds JSON as lists show it, such as a=1.")
+FEATURES: Final[Sequence[Feature]] = (TEXT_IN_ANY_LAYOUT, KEEPS_SIGNALS)

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Final
 
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
+from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
@@ -123,7 +123,7 @@ class History:
         return await self._database.read(generator)
 
     async def delete(
-        self, selections: Mapping[str, Selection], key: str, tenant: str, space: Space
+        self, selections: Mapping[str, store.DeletedRows], key: str, tenant: str, space: Space
     ) -> int:
         """Delete records on all nodes, under new unique ids and an idempotency key. Return how many this node had."""
         orders, patterns = {}, [it.queue or "*" for it in selections.values()]

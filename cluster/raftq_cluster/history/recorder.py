@@ -148,6 +148,7 @@ def _without_contents(event: HistoryEvent) -> HistoryEvent:
         after=after,
         result=_OMITTED_RESULT,
         journal=None,
+        status=b"",
         log=event.log and _OMITTED_LOG,
     )
 
@@ -155,6 +156,7 @@ def _without_contents(event: HistoryEvent) -> HistoryEvent:
 def _size_of(event: HistoryEvent) -> int:
     before, after, journal = event.before, event.after, event.journal
     size_bytes = _EVENT_BYTES + len(before.value) + len(event.result) + len(event.log)
+    size_bytes += len(event.status)
     if before.optional:
         size_bytes += optional_bytes(before.optional)
     if journal is not None:

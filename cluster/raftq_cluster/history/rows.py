@@ -11,8 +11,9 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final, Literal, NamedTuple
 
-from msgspec import Struct, field, json
+from msgspec import MsgspecError, Struct, field, json
 
+from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES
 from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import ARGUMENT_FIELDS, argument_jobs, only_fields, raw_result
 from raftq.wire.journal.entries import SignalWait, TimelineMap
@@ -72,7 +73,7 @@ class Row(NamedTuple):
 
 
 class Details(Struct, omit_defaults=True):
-    """What few rows have. The fields are those of ``raftq.wire.history.Record``, and an attempt's ``log``."""
+    """What few rows have. The fields are those of ``raftq.wire.history.Record``, and of its ``Attempt``."""
 
     by: str = ""
     reason: str = ""
@@ -91,6 +92,14 @@ class Details(Struct, omit_defaults=True):
     scheduled_at: int | None = None
     job_header: str = ""  # as JSON
     log: str = ""
+
+
+class _Snooze(Struct):
+    """The fields in which the status of a job (``Snoozed``) or of a workflow (``Waits``) says why it has snoozed."""
+
+    reason: str = ""
+    claims: int = 0
+    snooze_reason: str = ""
 
 
 _NO_CONTENTS: Final = ("", "", "", "", 0)  # of an attempt
@@ -119,8 +128,8 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
             outcome, error, contents = _record(event, outcome, error)
         elif not worker:
             continue  # no attempt has ended
-        elif event.log:
-            contents = ("", "", "", json.encode(Details(log=_log_of(event))).decode(), 0)
+        elif event.log or event.status:
+            contents = _attempt_contents(event)
         if error:
             error = _truncated(error.encode(errors="replace")).replace("\0", " ")
         key, value, result, details, is_workflow = contents
@@ -145,6 +154,16 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         )
         rows.append(row)
     return rows
+
+
+def _attempt_contents(event: HistoryEvent) -> tuple[str, str, str, str, int]:
+    details = Details(log=_log_of(event))
+    if event.kind == kinds.RELEASED and event.by == event.before.claimant:
+        with suppress(MsgspecError, UnicodeDecodeError):  # a status can be any JSON
+            status = json.decode(event.status, type=_Snooze)
+            reason = status.reason if status.claims == event.before.claims else status.snooze_reason
+            details.reason = reason[:MAX_SNOOZE_REASON_BYTES]
+    return "", "", "", "" if details == _NO_DETAILS else json.encode(details).decode(), 0
 
 
 def _log_of(event: HistoryEvent) -> str:

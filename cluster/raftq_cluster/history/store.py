@@ -26,6 +26,7 @@ from raftq_cluster.history.search import (
     filter_of,
     find,
     in_queue_ranges,
+    text_of,
 )
 
 BATCH_ROWS: Final = 1_000  # the most that one statement deletes, or sends to a peer
@@ -49,13 +50,19 @@ class Batch(NamedTuple):
     evictions: Sequence[Eviction] = ()
 
 
+class DeletedRows(Selection):
+    """What a deletion selects. The nodes of log format 1 refuse the field ``in_any_layout``."""
+
+    in_any_layout: bool = False
+
+
 class Deletion(NamedTuple):
     """An order to delete the selected rows that ended up to ``until``. It is in force at least until ``expires``."""
 
     id: str
     until: int
     expires: int
-    selection: Selection
+    selection: DeletedRows
 
 
 def coverage() -> SqlGenerator[Coverage]:
@@ -128,7 +135,7 @@ def add(batch: Batch) -> SqlGenerator[None]:
     sql = "SELECT id, until, expires, selection FROM raftq.history_deletions WHERE until >= ?"
     times = [row.ended for row in rows]  # restored rows can be out of order
     for id_, until, expires, selection in (yield sql, [min(times)]):
-        deletion = Deletion(id_, until, expires, json.decode(selection, type=Selection))
+        deletion = Deletion(id_, until, expires, json.decode(selection, type=DeletedRows))
         cursor: Cursor | None = (max(times), rows[-1].position + 1)
         while cursor is not None:
             cursor = yield from _delete_some(deletion, cursor, since=min(times))
@@ -260,7 +267,8 @@ def _delete_some(
     deletion: Deletion, before: Cursor | None, since: int
 ) -> SqlGenerator[Cursor | None]:
     """Delete all rows of some tasks of which a row matches."""
-    filter_ = filter_of(deletion.selection)
+    selection = deletion.selection
+    filter_ = filter_of(selection, text=text_of(selection, in_any_layout=selection.in_any_layout))
     filter_.indexed.append(("ended >= ? AND ended <= ?", [since, deletion.until]))
     rows, cursor = yield from find(filter_, before, _MAX_INSERTED_ROWS)
     records = 0

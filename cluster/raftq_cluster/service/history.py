@@ -17,6 +17,7 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
+from raftq_cluster.core.rules import TEXT_IN_ANY_LAYOUT
 from raftq_cluster.history import search, store, workflow_list
 from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import SqlGenerator
@@ -67,13 +68,16 @@ class HistoryView:
         readable = self._readable_of(request)
         now_ms = self._backend.now_ms()
         name = paths.name_of(request.path)
+        in_any_layout = self._finds_any_layout()
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
             # If no queue below the path has records, search only the queue that the path itself names. That is faster,
             # because a search for one queue can use the database index.
             is_single_queue = name and not (yield from search.has_rows([f"{name}/*"]))
             narrowed = replace(request, queue=name) if is_single_queue else request
-            page, cursor = yield from search.records(narrowed, readable, now_ms)
+            page, cursor = yield from search.records(
+                narrowed, readable, now_ms, in_any_layout=in_any_layout
+            )
             return page, cursor, (yield from search.open_attempts(request, readable, now_ms))
 
         (page, cursor, attempts), coverage = await self._read(
@@ -127,16 +131,21 @@ class HistoryView:
         """Delete records on all nodes. ``id_`` is a new id for this deletion."""
         check_key(key := request.idempotency_key)
         check_task_key(request.key or "")
-        selection = wire.Selection(
+        selection = store.DeletedRows(
             id=request.id, key=request.key, text=request.text, group=request.group
         )
-        patterns = await self._deletable(request, has_filter=selection != wire.Selection())
+        patterns = await self._deletable(request, has_filter=selection != store.DeletedRows())
+        selection.in_any_layout = bool(request.text) and self._finds_any_layout()
         selections = {
             f"{id_}-{at}" if at else id_: replace(selection, queue=pattern or UNSET)
             for at, pattern in enumerate(patterns)
         }
         delete = partial(self._history.delete, selections, key, self._tenant, self._space)
         return wire.DeleteReply(deleted=await self._run(delete))
+
+    def _finds_any_layout(self) -> bool:
+        """A deletion must remove the same records on every node, and a search must show them."""
+        return self._backend.status().log_format >= TEXT_IN_ANY_LAYOUT.log_format
 
     async def _deletable(self, request: wire.DeleteRequest, *, has_filter: bool) -> list[str]:
         """Check the permissions for a deletion, and return the queue patterns that it applies to.
@@ -267,6 +276,7 @@ def _embedded(text: str) -> Raw | UnsetType:
 
 
 def _attempt(row: Row) -> wire.Attempt:
+    details = json.decode(row.details or "{}", type=Details)
     return wire.Attempt(
         number=row.claims,
         outcome=OUTCOMES[row.outcome],
@@ -275,7 +285,8 @@ def _attempt(row: Row) -> wire.Attempt:
         worker=row.worker,
         release=release_of(row.worker),
         error=row.error,
-        log=json.decode(row.details or "{}", type=Details).log,
+        reason=details.reason if row.outcome == RELEASED else "",
+        log=details.log,
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftq.model.tasks import Change, Task
 from raftq.transport.clock import Clock
+from raftq.wire.diagnosis import Snoozed
 from raftq.wire.durations import MINUTE_MS, format_duration
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.log_stream import non_blocking
@@ -68,6 +69,15 @@ def log_failed_step(
         *(printable(step), task.id, task.queue, attempt, then, printable(headline(error))),
         exc_info=_exc_info(error, is_retried=pause_ms is not None),
         extra={"task": task.id, "queue": task.queue, "attempt": attempt, "step": step},
+    )
+
+
+def log_snoozed_step(task: Task, step: str, reason: str, pause_ms: int) -> None:
+    """Log why a workflow's step has snoozed."""
+    _log.info(
+        "step %s of task %s of %s is snoozed for %s: %s",
+        *(printable(step), task.id, task.queue, _format_delay(pause_ms), reason),
+        extra={"task": task.id, "queue": task.queue, "step": step},
     )
 
 
@@ -143,6 +153,9 @@ class TaskLog:
             is_repeated = waits_for == "its children" and self.task.claims > 1
             level = logging.DEBUG if is_repeated else logging.INFO
             self(level, "%s is waiting for %s", name, waits_for, seconds=took_s)
+        elif isinstance(change.status, Snoozed):
+            text = "%s is snoozed for %s: %s"
+            self(logging.INFO, text, name, pause, change.status.reason, seconds=took_s)
         else:
             text = "%s released after %.3f s; it can run again in %s"
             self(logging.INFO, text, name, took_s, pause, seconds=took_s)

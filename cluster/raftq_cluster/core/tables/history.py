@@ -28,7 +28,7 @@ class HistoryEvent(Frozen, frozen=True):
       not change.
     - ``started`` is the log time of the last claim. It is 0 if the task has no lease, or if the claim is older than the
       snapshot from which this node started.
-    - ``result`` and ``log`` are what the modification reported (see ``ChangeOptions``).
+    - ``result``, ``log`` and ``status`` are what the modification reported (see ``ChangeOptions``).
     - ``journal`` is the beginning of the journal of a workflow that has ended. The event carries this copy because the
       same log entry may delete the journal.
     """
@@ -42,6 +42,7 @@ class HistoryEvent(Frozen, frozen=True):
     result: bytes = b""
     journal: LogPage | None = None
     log: bytes = b""
+    status: bytes = b""
 
 
 class HistoryEvents:

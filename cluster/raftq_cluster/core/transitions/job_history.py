@@ -45,10 +45,13 @@ def record_event(
 
 
 def attach_reports(state: State, operation: Modify, first: int) -> None:
-    """Add the results and logs that a modification reports to its history events, which begin at position ``first``."""
+    """Add the results, logs and statuses of a modification to its history events, which begin at ``first``."""
     parts: list[Change | Delete] = [*operation.deletes, *operation.changes]
     reports = {part.id: part.options for part in parts if part.options}
     events = state.history.events
     for position in range(first, len(events)):
         if report := reports.get(events[position].before.id):
-            events[position] = events[position]._replace(result=report.result, log=report.log)
+            status = getattr(report, "status", None) or b""  # a deletion has none
+            events[position] = events[position]._replace(
+                result=report.result, log=report.log, status=status
+            )

@@ -55,6 +55,7 @@ const attemptsSection = (record, attempts) => attempts.length > 0 && section('At
     <tr>
       <td class="name fill">${state(MARKS[attempt.outcome] ?? attempt.outcome, attempt.outcome)}
         <p class="note">${whenAndWhere(attempt)}</p>
+        ${attempt.reason && html`<p>Snoozed: ${attempt.reason}</p>`}
         ${attempt.error && html`<p><code>${headlineOf(attempt.error)}</code></p>`}</td>
       <td class="wide">${span(attempt, record,
         ['failed', 'retried', 'expired'].includes(attempt.outcome) && 'bad')}</td>
