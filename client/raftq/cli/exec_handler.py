@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 
 from raftq.model.tasks import Task
 from raftq.supervisor import orphan_guard
+from raftq.wire.printable import without_nul
 from raftq.worker import Reject, RetryError
 
 TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h
@@ -147,7 +148,7 @@ def _task_variables(task: Task) -> dict[str, str]:
         "ATTEMPT": task.attempt,
         "CLAIMS": task.claims,
         "AT": task.at,
-        "ERR": task.err.replace("\0", ""),  # environment variables cannot contain NUL
+        "ERR": without_nul(task.err),
     }
     return {f"RAFTQ_TASK_{name}": str(value) for name, value in fields.items()}
 

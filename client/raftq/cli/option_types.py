@@ -6,6 +6,7 @@ import click
 
 from raftq.cli.times import parse_moment_ms
 from raftq.wire.durations import duration_s
+from raftq.wire.sizes import parse_size
 
 if TYPE_CHECKING:  # ParamType is not generic in all versions of click that we support
     NumberType = click.ParamType[int]
@@ -16,7 +17,6 @@ else:
 
 INHERIT: Final = "inherit"
 _LAST_MS: Final = 253_402_214_400_000  # the last day that a datetime can express
-_UNITS: Final = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 
 
 class Duration(SecondsType):
@@ -83,18 +83,16 @@ class Retention(AnyType):
 
 
 class Size(NumberType):
-    """An option such as ``500MiB`` or ``2GiB``. Its value is in bytes."""
+    """An option such as ``4096``, ``500MiB`` or ``2GiB``. Its value is in bytes."""
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """Parse the value, or fail with an example of the format."""
-        if isinstance(value, int):
-            return value
-        number, unit = value[:-3], value[-3:]
-        if unit not in _UNITS or not number.isdecimal():
+        try:
+            return parse_size(str(value))
+        except ValueError:
             self.fail(f"{value!r} is not a size such as 500MiB or 2GiB", param, ctx)
-        return int(number) * _UNITS[unit]
 
 
 DURATION: Final = Duration()

@@ -11,6 +11,7 @@ from raftq.errors import Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.serialization.json_types import encode
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
+from raftq.wire.printable import truncated
 from raftq.wire.queue_settings import Settings
 
 _MAX_REASON_CHARS: Final = 500
@@ -31,7 +32,7 @@ def result_for_history(result: object) -> dict[str, object]:
     if len(text) <= MAX_FIELD_BYTES:
         return {"value": Raw(text)}
     # Keep only half of the limit, because this JSON text is stored as a string, and escaping can double its size.
-    start = text[: MAX_FIELD_BYTES // 2 - 1].decode(errors="ignore")
+    start = truncated(text, MAX_FIELD_BYTES // 2 - 1)
     return {"value": start, "truncated": True}
 
 

@@ -21,6 +21,8 @@ import re
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
+from raftq.wire.printable import truncated
+
 Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 
 _DEAD_LETTER_SUFFIX: Final = "/err"
@@ -106,7 +108,7 @@ def done_queue(queue: str) -> str:
 
 def companion_queue(queue: str, suffix: str) -> str:
     """Return a name with a suffix. A name that would be too long is truncated first."""
-    return queue.encode()[: MAX_QUEUE_BYTES - len(suffix)].decode(errors="ignore") + suffix
+    return truncated(queue, MAX_QUEUE_BYTES - len(suffix)) + suffix
 
 
 @lru_cache(maxsize=1_024)  # the completion of a kept job asks several times

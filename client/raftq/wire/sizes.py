@@ -1,4 +1,7 @@
-"""The size limits of values and requests that nodes and clients share. A node reports its own in ``ClusterReply``."""
+"""The size limits of values and requests that nodes and clients share. A node reports its own in ``ClusterReply``.
+
+Settings, options and the tokens file all read their sizes with :func:`parse_size`.
+"""
 
 from typing import Final
 
@@ -13,6 +16,17 @@ MAX_ENVELOPE_BYTES: Final = 4 * 2**20
 LARGE_BYTES: Final = 2**20
 # A node treats a larger value only as bytes. Decoding this much takes milliseconds, whatever it contains.
 MAX_DECODED_BYTES: Final = 64 * 2**10
+
+_UNITS: Final = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
+
+
+def parse_size(text: str) -> int:
+    """Parse a number of bytes, such as "512" or "4MiB". Raises ``ValueError``."""
+    factor = _UNITS.get(text[-3:], 1)
+    size = int(text[:-3] if factor > 1 else text) * factor
+    if not 0 <= size < 2**63:
+        raise ValueError(f"{text} is out of range")
+    return size
 
 
 def body_limit(max_value_bytes: int) -> int:

@@ -12,11 +12,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftq.wire.durations import duration_ms
+from raftq.wire.sizes import parse_size
 from raftq_cluster.config.errors import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import (
-    GIB,
     JOIN_WAIT,
-    KIB,
     MIB,
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
@@ -33,7 +32,6 @@ DEFAULT_FILE: Final = "raftq.toml"
 CONFIG_FLAG: Final = "--config"
 CONFIG_VARIABLE: Final = "RAFTQ_CONFIG"
 MAX_FILE_BYTES: Final = 1 * MIB  # a settings file is some kilobytes; anything larger is a mistake
-_SUFFIXES: Final = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
 _SIMILARITY: Final = 0.8  # how similar a known name must be to be suggested for a typo
 _EXPECTED_FORMATS: Final = {
     "node_id": "a name of at most 63 letters, digits, '.', '_' and '-'",
@@ -166,12 +164,6 @@ def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
         # Address.parse raises the AttributeError, for a TOML value that is not a string.
         shown = "the value" if option.name in SENSITIVE_SETTINGS else repr(raw)
         raise _usage_error(f"{origin}: {shown} is not {_expected(option)}") from None
-
-
-def parse_size(text: str) -> int:
-    """Parse a number of bytes, such as "512" or "4MiB". Every suffix has three characters."""
-    factor = _SUFFIXES.get(text[-3:], 1)
-    return int(text[:-3] if factor > 1 else text) * factor
 
 
 def _expected(option: Option) -> str:

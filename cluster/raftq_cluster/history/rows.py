@@ -18,6 +18,7 @@ from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import ARGUMENT_FIELDS, argument_jobs, only_fields, raw_result
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import ENDED_LEASE_MS, is_done_queue, role_of
+from raftq.wire.printable import truncated, without_nul
 from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, job_header_of
 from raftq_cluster.core.operations import BYTES
@@ -131,7 +132,7 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         elif event.log or event.status:
             contents = _attempt_contents(event)
         if error:
-            error = _truncated(error.encode(errors="replace")).replace("\0", " ")
+            error = without_nul(truncated(error, MAX_FIELD_BYTES))
         key, value, result, details, is_workflow = contents
         row = Row(
             position=position,
@@ -149,7 +150,7 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
             value=value,
             result=result,
             details=details,
-            task_group=task.group.replace("\0", " "),
+            task_group=without_nul(task.group),
             is_workflow=is_workflow,
         )
         rows.append(row)
@@ -162,7 +163,7 @@ def _attempt_contents(event: HistoryEvent) -> tuple[str, str, str, str, int]:
         with suppress(MsgspecError, UnicodeDecodeError):  # a status can be any JSON
             status = json.decode(event.status, type=_Snooze)
             reason = status.reason if status.claims == event.before.claims else status.snooze_reason
-            details.reason = reason[:MAX_SNOOZE_REASON_BYTES]
+            details.reason = truncated(reason, MAX_SNOOZE_REASON_BYTES)
     return "", "", "", "" if details == _NO_DETAILS else json.encode(details).decode(), 0
 
 
@@ -207,7 +208,7 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
         details.truncated += [] if is_complete else ["steps"]
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
-    key = key.replace("\0", " ")
+    key = without_nul(key)
     is_workflow = 1 + bool(details.parent) if task.kind == WORKFLOW else 0
     return outcome, error, (key, text, result, details_text, is_workflow)
 
@@ -260,13 +261,9 @@ def _json_field(text: bytes, name: str, details: Details) -> str:
         return text.decode(errors="replace")
     if name not in details.truncated:
         details.truncated.append(name)
-    return json.encode(_truncated(text)).decode()
+    return json.encode(truncated(text, MAX_FIELD_BYTES)).decode()
 
 
 def _unescaped(escapes: re.Match[bytes]) -> bytes:
     """Return a part of a JSON string without optional escapes, so that a search finds it however a client wrote it."""
     return json.encode(json.decode(b'"%b"' % escapes[0]))[1:-1]
-
-
-def _truncated(text: bytes) -> str:
-    return text[:MAX_FIELD_BYTES].decode(errors="ignore")

@@ -18,6 +18,7 @@ from raftq.wire.journal.entries import (
     valid_entries,
 )
 from raftq.wire.journal.signals import ReceivedSignal, SignalLog, settle
+from raftq.wire.printable import shortened, truncated
 from raftq.wire.sizes import MAX_DECODED_BYTES
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.log_records import records_of
@@ -113,8 +114,8 @@ def _text(value: Any) -> str:
     text = json.encode(value)
     if len(text) <= MAX_DECODED_BYTES:
         text = json.format(text, indent=-1)
-    return "" if text == b"null" else _cut(text[:MAX_DECODED_BYTES].decode(errors="ignore"))
+    return "" if text == b"null" else _cut(truncated(text, MAX_DECODED_BYTES))
 
 
 def _cut(text: str) -> str:
-    return text if len(text) <= MAX_TEXT_CHARS else f"{text[: MAX_TEXT_CHARS - 1]}…"
+    return shortened(text, MAX_TEXT_CHARS)

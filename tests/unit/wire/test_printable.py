@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.wire.printable import printable
+from raftq.wire.printable import printable, shortened, truncated
 
 
 @pytest.mark.parametrize(
@@ -16,3 +16,12 @@ from raftq.wire.printable import printable
 )
 def test_printable_escapes_like_json(text: str, keep: str, shown: str) -> None:
     assert printable(text, keep) == shown
+
+
+def test_truncated_keeps_whole_characters_within_its_bytes():
+    assert [truncated("aé", size) for size in (1, 2, 3)] == ["a", "a", "aé"]
+    assert (truncated("aé".encode(), 2), truncated("a\ud800", 9)) == ("a", "a?")
+
+
+def test_shortened_counts_its_ellipsis():
+    assert [shortened("abc", size) for size in (2, 3)] == ["a…", "abc"]

@@ -19,6 +19,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftq.wire.history import MAX_LOG_BYTES
+from raftq.wire.printable import shortened
 from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500
@@ -180,8 +181,7 @@ def _line_of(record: logging.LogRecord, message: str) -> str:
     # Indent the continuation lines of a message, so that they cannot be mistaken for separate records.
     if not message.isprintable():
         message = "\n  ".join(_COLORS.sub("", message).splitlines())
-    if len(message) > MAX_MESSAGE_CHARS:
-        message = f"{message[: MAX_MESSAGE_CHARS - 1]}…"
+    message = shortened(message, MAX_MESSAGE_CHARS)
     return f"{_time_text(int(record.created * 1_000))} {record.levelname} {message}"
 
 

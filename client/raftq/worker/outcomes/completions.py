@@ -18,7 +18,7 @@ from msgspec import UNSET
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task, check_modification
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
-from raftq.wire.printable import printable
+from raftq.wire.printable import printable, truncated
 from raftq.worker.calls.handlers import UNCHANGED, Contents, HandlerFunction
 from raftq.worker.exceptions import IncompatibleCode, ResultsRefused, Snooze
 from raftq.worker.outcomes.error_text import truncate
@@ -138,8 +138,7 @@ def _update_own_delete(
 
 def snooze_reason(snooze: Snooze) -> str:
     """Return the reason of a snooze as it is stored: one short, printable line."""
-    text = printable(str(snooze.reason)).encode(errors="replace")
-    return text[:MAX_SNOOZE_REASON_BYTES].decode(errors="ignore")
+    return truncated(printable(str(snooze.reason)), MAX_SNOOZE_REASON_BYTES)
 
 
 def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool) -> Completion:

@@ -13,6 +13,7 @@ from raftq.wire import jobs as api
 from raftq.wire.command_line import command_line
 from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
+from raftq.wire.printable import truncated
 from raftq_cluster.service.protocol.jobs import without_outcome
 
 IMPOSSIBLE_VERSION: Final = wire.MAX_COUNTER
@@ -77,8 +78,7 @@ def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     # The caller may itself be the task's holder, as when a step cancels its own workflow. In that case, add a suffix to
     # the caller's name, so that the change is not attributed to the holder.
     if claimant == task.claimant:
-        name = claimant.encode()[: _MAX_CLAIMANT_BYTES - len(_PROXY)]
-        claimant = name.decode(errors="ignore") + _PROXY
+        claimant = truncated(claimant, _MAX_CLAIMANT_BYTES - len(_PROXY)) + _PROXY
     return wire.ModifyRequest(claimant=task.claimant, by=claimant)
 
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec import msgpack
 
+from raftq.wire.printable import truncated
 from raftq_cluster.backends.api import Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.ceilings import exceeded
@@ -57,7 +58,7 @@ def _cut(change: op.Change) -> op.Change:
     text = (change.err or "").encode()
     if len(text) <= MAX_CUT_ERROR_BYTES:
         return change
-    start = text[: MAX_CUT_ERROR_BYTES - len(CUT_MARK)].decode(errors="ignore")
+    start = truncated(text, MAX_CUT_ERROR_BYTES - len(CUT_MARK))
     return change._replace(err=start + CUT_MARK)
 
 
