@@ -51,6 +51,7 @@ class AppState:
         self.nodes = nodes
         """The ``url`` argument of the app. None means ``RAFTQ_URL``, or a node on this machine."""
         self.log_level: int | None = None
+        self.release = ""
         self.middlewares: list[Callable[[Any], Any]] = []
         # The resources that workers open at startup, as tuples of (worker pool, resource name, resource).
         self.pool_resources: list[tuple[str, str, Any]] = []

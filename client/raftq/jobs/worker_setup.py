@@ -87,6 +87,7 @@ def worker_of(
         )
     worker = Worker(client, *queues, **options)
     control = control_of(worker)
+    control.release = next(filter(None, [app_state(app).release for app in apps]), "")
     deploy_sync = DeploySync(served)
     running_pools = {spec_of(function).config.pool for _, function in runnable}
 

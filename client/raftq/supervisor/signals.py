@@ -35,6 +35,9 @@ from raftq.worker.worker import control_of
 Action = Literal["stop", "restart", "replace"]
 Actions = dict[Signals, tuple[Action, StopMode]]
 
+RELOADED_VARIABLE: Final = (
+    "RAFTQ_RELOADED"  # set in the processes that a signal has made load new code
+)
 _STOP_SIGNALS: Final = frozenset({Signals.SIGTERM, Signals.SIGINT})
 _ACTIONS: Final[Actions] = {
     Signals.SIGTERM: ("stop", StopMode.DRAIN),
@@ -174,6 +177,8 @@ def supervise(count: int, *, concurrency: int, drain_s: float, lease_s: float) -
             break
         signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_S)  # macOS has no sigtimedwait
         if (received := signal.sigwait(awaited)) in handled:
+            if received != Signals.SIGUSR2 and signalled.actions[Signals(received)][0] == "restart":
+                os.environ[RELOADED_VARIABLE] = "1"
             signalled.on_signal(received, time.monotonic())
     if signalled.should_reexec:
         reexec(directory)
@@ -187,7 +192,7 @@ def reexec(directory: str) -> NoReturn:
     SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {Signals.SIGUSR2, *_ACTIONS} - _STOP_SIGNALS)
-    execute_again(directory, os.environ)
+    execute_again(directory, {**os.environ, RELOADED_VARIABLE: "1"})
 
 
 def _has_terminal() -> bool:

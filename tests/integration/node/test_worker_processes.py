@@ -17,6 +17,7 @@ from tests.support.processes.node import NodeProcess, child_environment
 from tests.support.processes.process_end import pidfd_open
 
 import raftq
+from raftq.wire.worker_names import release_of
 
 PATIENCE_S: Final = 120.0
 WEEKLY: Final = pytest.mark.weekly  # for tests that wait out leases, and have a unit test in CI
@@ -161,6 +162,20 @@ def test_work_single_process_restarts_after_job_ends(shop: Shop) -> None:
         assert shop.enqueue("pid").result(timeout=PATIENCE_S) == worker.pid
         worker.send_signal(signal.SIGQUIT)
         assert worker.wait(PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--processes", "1")], ids=["alone", "supervised"])
+def test_work_reports_no_old_release_after_a_reload(shop: Shop, options: tuple[str, ...]) -> None:
+    with shop.work("--release", "v1", *options) as worker, raftq.Client(shop.url) as client:
+
+        def release() -> str:
+            job = shop.enqueue("pid")
+            job.result(timeout=PATIENCE_S)
+            return release_of(client.history.search(id=job.id).records[0].attempts[-1].worker)
+
+        assert release() == "v1"
+        worker.send_signal(signal.SIGUSR1)
+        until(lambda: release() == "v1-reloaded")
 
 
 def test_work_sigterm_lets_job_finish(shop: Shop) -> None:
