@@ -86,12 +86,14 @@ def test_rm_deletes_what_a_listing_prints(output):
     assert (untouched(queue), len(queue.client().tasks("/orders"))) == (set(), 1)
 
 
-@pytest.mark.parametrize("error", [PermissionDenied("no read"), Unavailable("a shard is down")])
-def test_done_of_a_claimed_task_needs_no_consistent_read(error):
+@pytest.mark.parametrize("seen", [None, [], [task("t1", 1, state="running", claimant="ada")]])
+def test_done_works_without_the_permission_to_read_and_while_a_shard_is_down(seen):
     def tasks(*, stale=False, **_selection):
-        if stale and isinstance(error, Unavailable):
-            return [task("t1", 1, state="running", claimant="ada")]
-        raise error
+        if seen is None:
+            raise PermissionDenied("no read")
+        if not stale:
+            raise Unavailable("a shard is down")
+        return seen
 
     client = RecordingClient(tasks=tasks)
     client.claimant = "ada"
