@@ -8,6 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
+from msgspec import Raw
+
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
 from raftq.errors import JobNotFound
@@ -16,7 +18,10 @@ from raftq.jobs.definition import JobApp, JobDefinition, kept_for_ms, spec_of
 from raftq.jobs.handles import KEEP_HINT, Job, ref_of
 from raftq.jobs.job_state import JOB
 from raftq.jobs.serialization.codec import Memo, check_readable_without_hint, unpack_foreign
+from raftq.jobs.serialization.decimals import with_digits
+from raftq.jobs.serialization.hints import hint_of
 from raftq.model.tasks import Task
+from raftq.model.values import decode_json
 from raftq.wire.durations import Duration
 from raftq.wire.names import is_done_queue
 from raftq.worker.exceptions import Reject, Snooze
@@ -29,8 +34,8 @@ QUEUE: Final = "queue"
 # A job can take other jobs as arguments. If it is claimed before they have ended, it is tried again after this delay.
 RECHECK_DELAY: Final = "10s"
 
-Results: TypeAlias = Mapping[str, Mapping[str, Any]]
-"""The ``Task.result`` of ended jobs, by job id."""
+Results: TypeAlias = Mapping[str, Raw]
+"""The ``Task.result_json`` of ended jobs, by job id."""
 
 
 class EndedJob(Job[R_co]):
@@ -71,7 +76,7 @@ def referred_job(
     if not isinstance(queue, str) or document.get(JOB) not in ended:
         raise TypeError("this is not a job that was waited for")
     owner = function.app.functions.get(queue)
-    stored = results.read(ended[document[JOB]])
+    stored = results.read(decode_json(text := ended[document[JOB]]))
     # If an external job's result has the wrong type, reject the running job at once. Waiting for a deploy of compatible
     # code would not help, because that result comes from a person or another program.
     if owner is not None and spec_of(owner).config.is_external:
@@ -88,7 +93,9 @@ def referred_job(
     if not get_args(type_):
         check_readable_without_hint(stored, "the result of this raftq.Job")
     (result_type,) = get_args(type_) or (Any,)
-    outcome = unpack_foreign(stored, result_type, "result", memo)
+    if (hint := hint_of(result_type)).has_decimal:
+        stored = stored._replace(json=with_digits(stored.json, hint, (text, "value")))
+    outcome = unpack_foreign(stored, hint, "result", memo)
     return EndedJob(owner, document[JOB], outcome)
 
 
@@ -119,7 +126,7 @@ async def _read_results(ids: Sequence[str], client: AsyncClient) -> Results:
     return {id_: _result_of(id_, tasks_by_id.get(id_)) for id_ in ids}
 
 
-def _result_of(id_: str, task: Task | None) -> Mapping[str, Any]:
+def _result_of(id_: str, task: Task | None) -> Raw:
     if task is None:
         raise Reject(
             f"the job {id_}, whose result this one needs, is gone:"
@@ -129,8 +136,9 @@ def _result_of(id_: str, task: Task | None) -> Mapping[str, Any]:
         raise Snooze(RECHECK_DELAY)
     if task.cancelled:
         raise Reject(f"the job {id_}, whose result this one needs, was cancelled")
+    text = task.result_json or Raw(b"{}")
     try:
-        results.read(result := task.result)
-    except TypeError as error:
+        results.check(text)
+    except (TypeError, ValueError) as error:
         raise Reject(f"the result of the job {id_} cannot be read: {error}") from None
-    return result
+    return text

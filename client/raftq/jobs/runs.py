@@ -122,7 +122,10 @@ class Run:
             if self._is_kept or self._task.parent:
                 spec_of(function).arguments.check_result()
             arguments = spec_of(function).arguments.decode(
-                self._task.value, partial(self._decode, parents), self._header
+                self._task.value,
+                partial(self._decode, parents),
+                self._header,
+                text=self._task.value_json,
             )
         except InvalidValue as error:
             raise Reject(f"an argument is invalid: {error}") from error

@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.jobs.serialization.codec import Memo
+from raftq.jobs.serialization.decimals import Source
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import JournalEntry, Row
 from raftq.workflows import matching
@@ -33,7 +34,7 @@ CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as ch
 
 # Decodes the result of a step or child. Its arguments are the JSON value, the value's metadata, and a ``Memo``, which
 # stores the validated value for later replays.
-Decode: TypeAlias = Callable[[Any, Any, Memo], Any]
+Decode: TypeAlias = Callable[[Any, Any, Memo, Source], Any]
 
 
 class Command(OrderedFuture):
@@ -145,7 +146,8 @@ class Command(OrderedFuture):
         if self.decode is None:
             return None
         try:
-            return self.decode(msgspec.json.decode(done.result), done.meta, memo(str(done.number)))
+            json = msgspec.json.decode(done.result)
+            return self.decode(json, done.meta, memo(str(done.number)), (done.result,))
         except TypeError as error:
             raise CodeChanged(
                 f"step {done.number}, {self.row.name}: {error}", done.number

@@ -18,7 +18,8 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_
 from raftq.jobs.migration_hints import hint_for_call
 from raftq.jobs.serialization import codec
 from raftq.jobs.serialization.codec import Memo, Packed
-from raftq.jobs.serialization.hints import hint_of
+from raftq.jobs.serialization.decimals import Source, with_digits
+from raftq.jobs.serialization.hints import Hint, hint_of
 from raftq.jobs.serialization.json_types import (
     DecodeHook,
     EncodeHook,
@@ -26,7 +27,7 @@ from raftq.jobs.serialization.json_types import (
     check_result_hint,
     encode,
 )
-from raftq.model.values import is_array
+from raftq.model.values import cached_value, is_array
 from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMeta
 from raftq.worker.calls.signatures import annotations_of, signature_of
 
@@ -82,6 +83,10 @@ class Result:
         self._resolve_late_hints()
         return self._result_type
 
+    @cached_value
+    def _result_hint(self) -> Hint:
+        return hint_of(self.result_type)
+
     def check_result(self) -> None:
         """Raise TypeError if the function's return type hint is a type that raftq cannot decode."""
         check_result_hint(hint_of(self._result_type), _RESULT)
@@ -106,18 +111,21 @@ class Result:
             raise TypeError(f"the result cannot be stored: {error!r}") from error
         return stored
 
-    def decode_result(self, result: object, meta: object = None, memo: Memo | None = None) -> Any:
+    def decode_result(
+        self, result: object, meta: object = None, memo: Memo | None = None, source: Source = ()
+    ) -> Any:
         """Decode a stored result. Raise TypeError if it does not match the type hint, or needs one that is missing."""
-        decoded = self.validate_result(result, meta, memo)
-        if "return" not in self._hinted:
+        if self._result_hint.has_decimal:
+            result = with_digits(result, self._result_hint, source)
+        elif meta and "return" not in self._hinted:
             codec.check_readable_without_hint(codec.packed(None, meta), "the result")
-        return decoded
+        return self.validate_result(result, meta, memo)
 
     def validate_result(self, result: object, meta: object, memo: Memo | None = None) -> Any:
-        """Like :meth:`decode_result`, but a missing hint is no error. Use it to judge the function that has run."""
+        """Like :meth:`decode_result`, but a missing hint is no error. Use it to check a result, not to read it."""
         unpack = codec.unpack_foreign if self.is_external else codec.unpack
         try:
-            return unpack(codec.packed(result, meta), self.result_type, _RESULT, memo=memo)
+            return unpack(codec.packed(result, meta), self._result_hint, _RESULT, memo=memo)
         except TypeError:
             raise
         except Exception as error:
@@ -181,6 +189,10 @@ class Arguments(Result):
         """The type of each parameter, by name. ``*args`` has a tuple type, and ``**kwargs`` has a dict type."""
         self._resolve_late_hints()
         return self._types
+
+    @cached_value
+    def _hints(self) -> dict[str, Hint]:
+        return {name: hint_of(type_) for name, type_ in self.types.items()}
 
     @property
     def required(self) -> list[str]:
@@ -288,8 +300,11 @@ class Arguments(Result):
         decode_hook: DecodeHook,
         header: JobHeader = NO_HEADER,
         memo: Memo | None = None,
+        text: object = None,
     ) -> tuple[list[Any], dict[str, Any]]:
         """Decode the positional and keyword arguments from the value and the header of a job.
+
+        ``text`` is the JSON from which ``document`` was parsed. Without it, a ``Decimal`` may lack digits.
 
         Raises:
             InvalidValue: a validator has refused an argument.
@@ -298,8 +313,8 @@ class Arguments(Result):
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
         if not self._has_only_scalars(document):
-            document = self._decode_by_hints(document, decode_hook, header, memo)
-        elif not self._is_decorated:
+            document = self._decode_by_hints(document, decode_hook, header, memo, text)
+        if not self._is_decorated and document.keys() == self._plain_names:
             return [document[name] for name in self._types], {}
         return self._call_of(document, header.meta or {})
 
@@ -309,23 +324,26 @@ class Arguments(Result):
         decode_hook: DecodeHook,
         header: JobHeader,
         memo: Memo | None,
+        text: object,
     ) -> dict[str, Any]:
         if not self._allowed_keys.issuperset(document):
             unknown = min(document.keys() - self._allowed_keys)
             raise TypeError(
                 f"unknown argument {unknown}; expected one of: {', '.join(self._types)}{self._advice}"
             )
-        self._resolve_late_hints()
         values: dict[str, Any] = {}
         for name, parameter in self._parameters:
             if name in document:
                 # Decoding skips the validators if ``meta["validated"]`` is true. Any producer can write
                 # ``header.meta``, so do not trust it for this flag. Take the flag from ``header.validated`` instead.
                 meta = (header.meta or {}).get(name, {}) | {"validated": name in header.validated}
-                stored = Packed(document[name], meta)
+                json, hint = document[name], self._hints[name]
+                if hint.has_decimal and text:
+                    json = with_digits(json, hint, (text, name))
+                stored = Packed(json, meta)
                 if name not in self._hinted:
                     codec.check_readable_without_hint(stored, f"the argument {name}")
-                values[name] = codec.unpack(stored, self._types[name], name, decode_hook, memo)
+                values[name] = codec.unpack(stored, hint, name, decode_hook, memo)
             elif parameter.default is parameter.empty and parameter.kind not in {
                 _VAR_POSITIONAL,
                 _VAR_KEYWORD,

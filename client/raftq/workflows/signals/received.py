@@ -7,7 +7,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftq.jobs.serialization.codec import InvalidValue, Memo, packed, unpack
+from raftq.jobs.serialization.codec import InvalidValue, Memo, Packed, packed, unpack
+from raftq.jobs.serialization.decimals import with_digits
+from raftq.jobs.serialization.hints import hint_of
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import Event, JournalEntry
 from raftq.worker.outcomes.error_text import headline
@@ -324,7 +326,9 @@ def _value_of(signal: wire.Signal, type_: Any, memo: Memo) -> Any:
     stored.meta.pop("typed", None)
     stored.meta.pop("digest", None)
     try:
-        return unpack(stored, type_, "value", memo=memo)
+        if (hint := hint_of(type_)).has_decimal:
+            stored = Packed(with_digits(stored.json, hint, (signal.value,)), stored.meta)
+        return unpack(stored, hint, "value", memo=memo)
     except TypeError as error:
         is_invalid = isinstance(error, InvalidValue)
         problem = "is invalid" if is_invalid else f"does not have the type {name_of_type(type_)}"
