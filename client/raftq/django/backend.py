@@ -48,6 +48,7 @@ from raftq.jobs.functions import enqueue_prepared, prepare
 from raftq.jobs.handler import around_async, is_async_middleware
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.json_types import decode_custom
+from raftq.model.values import dict_without_equal_keys
 from raftq.wire.job_header import decode_header
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.worker.exceptions import Reject
@@ -211,7 +212,7 @@ class RaftqBackend(BaseTaskBackend):
         Raises:
             InvalidTask: the backend does not run such a task.
             TypeError: the arguments cannot be encoded as JSON.
-            ValueError: the arguments contain NaN, infinity, or bytes that are not UTF-8.
+            ValueError: the arguments contain NaN, infinity, bytes that are not UTF-8, or keys such as 1 and "1".
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
         database = self.options.get("database")
@@ -454,7 +455,8 @@ def _as_json(value: Any) -> Any:
         TypeError: the value cannot be encoded as JSON.
         ValueError: the value contains NaN, infinity, or bytes that are not UTF-8.
     """
-    return json.loads(json.dumps(normalize_json(value), allow_nan=False))
+    text = json.dumps(normalize_json(value), allow_nan=False)
+    return json.loads(text, object_pairs_hook=dict_without_equal_keys)
 
 
 def _encode_result(value: Any) -> Any:

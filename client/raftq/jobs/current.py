@@ -14,7 +14,7 @@ from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.progress import read_only
 from raftq.jobs.run_state import RunState
-from raftq.jobs.serialization.json_types import encode
+from raftq.jobs.serialization.alignment import encode_as_any
 from raftq.model.tasks import Modification, Task
 
 P = ParamSpec("P")
@@ -89,7 +89,7 @@ class CurrentJob(MigrationHints):
 
     @progress.setter
     def progress(self, progress: object) -> None:
-        encoded = encode(progress, "progress")
+        encoded = encode_as_any(progress, "progress")
         text = msgspec.json.encode(encoded)
         size_bytes = len(text)
         if size_bytes > MAX_PROGRESS_BYTES:

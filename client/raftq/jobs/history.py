@@ -8,7 +8,7 @@ from msgspec import UNSET, Raw, json
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.serialization.json_types import encode
+from raftq.jobs.serialization.alignment import encode_as_any
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
 from raftq.wire.printable import truncated
@@ -21,7 +21,7 @@ _log: Final = logging.getLogger("raftq.worker")
 def result_for_history(result: object) -> dict[str, object]:
     """Encode a job's result for the job history. Truncate a large result, and omit one that cannot be encoded."""
     try:
-        text = json.encode(encode(result, "the result"))
+        text = json.encode(encode_as_any(result, "the result"))
     except Exception as error:  # noqa: BLE001 - encoding runs the code of the result's class
         reason = (
             str(error)

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_
 
 from raftq.jobs.migration_hints import hint_for_call
 from raftq.jobs.serialization import codec
+from raftq.jobs.serialization.alignment import encode_as_any
 from raftq.jobs.serialization.codec import Memo, Packed
 from raftq.jobs.serialization.decimals import Source, with_digits
 from raftq.jobs.serialization.hints import Hint, hint_of
@@ -25,9 +26,8 @@ from raftq.jobs.serialization.json_types import (
     EncodeHook,
     check_hint,
     check_result_hint,
-    encode,
 )
-from raftq.model.values import cached_value, is_array
+from raftq.model.values import JsonObject, cached_value, is_array
 from raftq.wire.job_header import META, NO_HEADER, VALIDATED, JobHeader, ValueMeta
 from raftq.worker.calls.signatures import annotations_of, signature_of
 
@@ -103,8 +103,8 @@ class Result:
             if "return" not in self._hinted:
                 codec.mark_if_hint_needed(result, stored)
         except TypeError as error:
-            # ``encode`` raises its own error if the result is not JSON-serializable. Otherwise blame the type hint.
-            encode(result, "the result")
+            # This call raises its own error if the result is not JSON-serializable. Otherwise blame the type hint.
+            encode_as_any(result, "the result")
             raise TypeError(f"the result does not match its type hint: {error}") from error
         except Exception as error:
             # Encoding runs the user's validators and properties, which can raise anything.
@@ -208,7 +208,7 @@ class Arguments(Result):
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> dict[str, Any] | None:
         """A fast path for :meth:`encode`. Return None unless each parameter gets a scalar of exactly its type."""
-        document = dict(zip(self._types, args, strict=False))
+        document = JsonObject(zip(self._types, args, strict=False))
         if kwargs:
             document.update(kwargs)
         is_bound = len(document) == len(args) + len(kwargs)
@@ -258,7 +258,7 @@ class Arguments(Result):
         except TypeError as error:
             raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
         pack = codec.pack_replayed if is_replayed else codec.pack
-        document = dict[str, Any]()
+        document = JsonObject()
         metas = self.positional_metas(args)
         validated = list[str]()
         for name, value in bound.items():
