@@ -463,7 +463,7 @@ def _encode_result(value: Any) -> Any:
     """Convert a task's result to JSON types. If that fails, reject the job, because a retry would fail again."""
     try:
         return _as_json(value)
-    except (TypeError, ValueError) as error:
+    except Exception as error:
         error.add_note("The task has run, but its result cannot be encoded as JSON.")
         raise Reject(format_error(error)) from error
 

@@ -1,7 +1,7 @@
 """The options of ``@app.job``, and their validation."""
 
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Any, Final, Literal, TypedDict, get_args
@@ -12,6 +12,7 @@ from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.names import POOL_PATTERN
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.wire.schedules import Schedule
+from raftq.worker.calls.handlers import refuse_async
 from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.outcomes.retry_policy import backoff_of
@@ -110,8 +111,10 @@ class JobConfig:
         """
         if not isinstance(self.attempts, int):
             raise TypeError(f"attempts= must be an integer, 0 for no limit, not {self.attempts!r}")
-        if not (self.retry_if is None or callable(self.retry_if)):
-            raise TypeError(f"retry_if= is a function of the exception, not {self.retry_if!r}")
+        if self.retry_if is not None:
+            if not callable(self.retry_if):
+                raise TypeError(f"retry_if= is a function of the exception, not {self.retry_if!r}")
+            refuse_async(self.retry_if, "retry_if=")
 
     def limits(self) -> dict[str, Any]:
         """Return the limits, the order and the batch settings that are set, as queue settings."""
@@ -128,10 +131,14 @@ class JobConfig:
         if isinstance(error, Reject) or not isinstance(error, self.retry_on):
             return False
         try:
-            return self.retry_if is None or bool(self.retry_if(error))
+            answer: object = self.retry_if is None or self.retry_if(error)
+            if not isinstance(answer, Coroutine):
+                return bool(answer)
+            answer.close()  # of an ``async def`` below a lambda or a decorator
+            error.add_note("it is not retried, because retry_if= takes a def, not an async def")
         except Exception as broken:  # noqa: BLE001 - a bug in retry_if must not escape
             error.add_note(f"it is not retried, because retry_if has raised {broken!r}")
-            return False
+        return False
 
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
         """Return whether this error makes a job fail permanently. ``attempt`` is the number of earlier failures."""

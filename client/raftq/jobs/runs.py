@@ -9,7 +9,7 @@
 
 import logging
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Generator
+from collections.abc import AsyncGenerator, Coroutine, Generator
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -38,7 +38,8 @@ from raftq.worker.outcomes.completions import Completion, done_with
 
 _log = logging.getLogger("raftq.worker")
 
-_LAZY_TYPES: Final = (Awaitable, Generator, AsyncGenerator)
+# Other awaitables can be complete values, as the rows of some ORMs are.
+_LAZY_TYPES: Final = (Coroutine, Generator, AsyncGenerator)
 
 
 class Run:
@@ -147,11 +148,16 @@ class Run:
         """Check and encode the function's result.
 
         This is called inside the middleware chain, so that middlewares see the exception if the result is invalid.
+
+        Raises:
+            Reject: the result is invalid. A retry would repeat the work, and fail in the same way.
         """
         if result is not None and isinstance(result, _LAZY_TYPES):
-            raise TypeError(
-                f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"
-                " decorator of an async def job has to await it"
+            if isinstance(result, Coroutine):
+                result.close()  # or Python adds a warning
+            raise Reject(
+                f"the function returned a {type(result).__name__}, and nothing runs that:"
+                " a job has to await a coroutine, and return a list instead of yielding"
             )
         if not self._is_kept and not self._task.parent:
             if result is not None and spec_of(self._function).config.history_ms != 0:
@@ -159,8 +165,7 @@ class Run:
             return
         try:
             fields = results.encode(spec_of(self._function).arguments, result)
-        except TypeError as error:
-            # Dead-letter the job, because a retry would repeat the work and again be unable to encode the result.
+        except Exception as error:  # encoding runs the code of the result's class
             raise Reject(f"the function has run, but {error}") from error
         if not self._is_kept:
             self._result = results.of_deleted_child(self._task, fields)

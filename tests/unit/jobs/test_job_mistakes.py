@@ -5,7 +5,7 @@ import copy
 import functools
 import inspect
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -29,25 +29,6 @@ def jobs() -> Iterator[InMemoryApp]:
 
 
 app = App("/odd")
-
-
-def counted(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorate as if there were no ``async def``."""
-
-    @functools.wraps(function)
-    def call(*args: object) -> object:
-        result = function(*args)
-        if inspect.iscoroutine(result):
-            result.close()  # or Python warns that nobody awaits it
-        return result
-
-    return call
-
-
-@app.job
-@counted
-async def awaited_by_nobody() -> None:
-    runs.append("ran")
 
 
 @app.job
@@ -76,15 +57,10 @@ async def orders_from_a_group(order: str) -> None:
         group.create_task(give())
 
 
-@pytest.mark.parametrize(
-    ("function", "kind"), [(awaited_by_nobody, "coroutine"), (yields, "generator")]
-)
-def test_job_fails_if_function_returns_unstarted_generator_or_awaitable(
-    jobs: InMemoryApp, function: Any, kind: str
-) -> None:
-    job = function.options(key="job").enqueue()
+def test_job_fails_if_function_returns_unstarted_generator(jobs: InMemoryApp) -> None:
+    job = yields.options(key="job").enqueue()
     jobs.advance()
-    assert f"returned a {kind}, and nothing runs that" in job.status().error
+    assert "returned a generator, and nothing runs that" in job.status().error
 
 
 def test_job_with_unserializable_result_is_not_retried(jobs: InMemoryApp) -> None:

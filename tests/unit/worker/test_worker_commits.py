@@ -240,6 +240,17 @@ async def test_malformed_modification_fails_only_its_task(client, other, odd):
 
 
 @pytest.mark.asyncio
+async def test_modification_without_a_list_is_not_retried(client, other):
+    async def work(_task: Task) -> Modification:
+        return Modification(inserts=Insert("out"))  # type: ignore[arg-type]
+
+    await other.put("q")
+    async with serving(worker := Worker(client, "q", handler=work)):
+        await until(lambda: worker.stats.moved + worker.stats.retried)
+    assert (worker.stats.moved, worker.stats.retried) == (1, 0)
+
+
+@pytest.mark.asyncio
 async def test_commit_retries_generator_modification_completely(client, other, clock, queue):
     async def work(_: Task) -> Modification:
         return Modification(inserts=(Insert("out", number) for number in range(3)))

@@ -202,6 +202,13 @@ def with_lists(modification: Modification) -> Modification:
     """Return a copy of the modification with each field converted to a list.
 
     A commit reads each field several times, which would not work if the field were a generator.
+
+    Raises:
+        MisuseError: a field is not iterable.
     """
-    lists = {name: list(getattr(modification, name)) for name in _MODIFICATION_FIELDS}
+    try:
+        lists = {name: list(getattr(modification, name)) for name in _MODIFICATION_FIELDS}
+    except TypeError:
+        check_modification(modification)
+        raise
     return Modification(**lists)

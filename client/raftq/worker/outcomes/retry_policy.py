@@ -14,12 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.errors import InvalidRequest
+from raftq.errors import InvalidRequest, MisuseError
 from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration, duration_s
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
+from raftq.worker.calls.handlers import refuse_async
 from raftq.worker.exceptions import CannotContinue, Reject, RetryError, Snooze, errors_in
 from raftq.worker.outcomes.completions import DONE, Completion, with_lists
 from raftq.worker.outcomes.error_text import format_error, truncate
@@ -56,13 +57,15 @@ class RetryPolicy:
     """Returns the result that a task's parent workflow gets if the task fails permanently, or UNSET for no result."""
 
     def __post_init__(self) -> None:
-        """Check that the limits are numbers.
+        """Check that the limits are numbers, and that no hook is an ``async def``.
 
         A string, such as an environment variable, would otherwise crash the worker later, when a task fails.
         """
         numbers = (self.attempts, self.max_expired_leases)
         if not all(isinstance(number, int | float) for number in numbers):
             raise TypeError("attempts and max_expired_leases are numbers")
+        for name in ("dead_letter_queue", "retry_if", "failed_header", "failed_result"):
+            refuse_async(getattr(self, name), f"{name}=")
 
     def after_result(self, task: Task, result: object) -> Completion:
         """Return what to commit after the handler has returned ``result``."""
@@ -74,7 +77,9 @@ class RetryPolicy:
         if isinstance(result, Modification):
             try:
                 return Completion(kind="done", modification=with_lists(result))
-            except Exception as error:  # noqa: BLE001 - a field is not iterable, or a generator raises
+            except MisuseError as error:
+                return self.give_up(task, error)
+            except Exception as error:  # noqa: BLE001 - a generator of the handler has raised
                 return self.after_raise(task, error)
         kind = type(result).__name__
         invalid = InvalidRequest(
