@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypedDict
 
 from raftq.client.sync_client import Client
+from raftq.errors import MisuseError
 from raftq.jobs.config import JobConfig
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert, Task
@@ -44,10 +45,16 @@ class InMemory:
     inline_runner: InlineRunner | None = None
 
 
+IN_MEMORY_BLOCKS: Final[list[InMemory]] = []  # the open blocks of ``InMemoryApp`` and ``inline``
+
+
 class AppState:
     """The client of an app, and the hooks that run around its jobs."""
 
-    def __init__(self, nodes: str | Sequence[str] | Client | None, timeout_s: float) -> None:
+    def __init__(
+        self, path: str, nodes: str | Sequence[str] | Client | None, timeout_s: float
+    ) -> None:
+        self._path = path
         self.nodes = nodes
         """The ``url`` argument of the app. None means ``RAFTQ_URL``, or a node on this machine."""
         self.log_level: int | None = None
@@ -59,14 +66,22 @@ class AppState:
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
         self._timeout_s = timeout_s
-        # The first one is the app's client. Threads that race may add more, which never connect. A lock would prevent
-        # that, but a forked child could inherit it while it is held.
-        self._clients = [nodes] if isinstance(nodes, Client) else []
+        self._given_client = nodes if isinstance(nodes, Client) else None
+        # Otherwise the first of these is the app's client. Threads that race may add more, which never connect. A lock
+        # would prevent that, but a forked child could inherit it while it is held.
+        self._clients: list[Client] = []
 
     @property
     def client(self) -> Client:
         if (in_memory := self.in_memory) is not None:
             return in_memory.client
+        if self._given_client is not None:
+            return self._given_client
+        if IN_MEMORY_BLOCKS:
+            raise MisuseError(
+                f"a test keeps other apps in memory, but {self._path or '/'} would use real nodes:"
+                " pass it to InMemoryApp too, or enter its inline(); to use real nodes, set its app.client"
+            )
         if not self._clients:
             assert not isinstance(self.nodes, Client)
             self._clients.append(Client(self.nodes, timeout=self._timeout_s))
@@ -74,12 +89,13 @@ class AppState:
 
     @client.setter
     def client(self, client: Client) -> None:
-        self._clients = [client]
+        # A test that has patched the client sets the app's own one again at its end.
+        self._given_client = None if client in self._clients else client
 
     def adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
-        if not self._clients and self.nodes is None and self.in_memory is None:
-            self._clients.append(client)
+        if not (self._clients or self._given_client or self.in_memory) and self.nodes is None:
+            self._given_client = client
 
 
 class JobApp(Protocol):

@@ -11,7 +11,7 @@ from typing import Final, Self
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
-from raftq.jobs.definition import InMemory, app_state
+from raftq.jobs.definition import IN_MEMORY_BLOCKS, InMemory, app_state
 from raftq.jobs.scheduling.in_code import declare_schedules
 from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
@@ -63,6 +63,8 @@ class InMemoryApp:
     def __enter__(self) -> Self:
         client = self._exit_stack.enter_context(self.queue.client())
         self._in_memory = InMemory(client, self._idle_wait_s, self._advance_if_idle)
+        IN_MEMORY_BLOCKS.append(self._in_memory)
+        self._exit_stack.callback(IN_MEMORY_BLOCKS.remove, self._in_memory)
         for app in self._apps:
             self._exit_stack.enter_context(self._attached(app))
         self._runner = asyncio.Runner()

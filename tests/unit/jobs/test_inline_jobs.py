@@ -240,10 +240,11 @@ def test_inline_job_fails_on_timeout() -> None:
             job.enqueue()
 
 
-def test_inline_batch_sends_jobs_of_other_apps_to_their_cluster() -> None:
-    other = App("/films", "raftq://127.0.0.1:1", timeout=0)
-    show = other.job(name="show")(lambda: None)
-    with app.batch(), pytest.raises(raftq.ConnectionLost):
+def test_inline_refuses_jobs_of_other_apps() -> None:
+    show = App("/films", "raftq://127.0.0.1:1", timeout=0).job(name="show")(lambda: None)
+    with pytest.raises(raftq.MisuseError, match="/films would use real nodes"):
+        show.enqueue()
+    with app.batch(), pytest.raises(raftq.MisuseError):
         show.enqueue()
 
 
