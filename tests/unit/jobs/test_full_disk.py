@@ -57,29 +57,50 @@ def runs():
     return []
 
 
+# With 20 MiB, failures use the spare part of the reserve. With 12 MiB, draining needs all that is left.
+each_level = pytest.mark.parametrize("left_mib", [20, 12])
+
+
+@each_level
 @pytest.mark.parametrize(("attempts", "state"), [(1, "failed"), (3, "retrying")])
-def test_job_obeys_attempts_and_backoff_on_full_disk(app, jobs, disk, runs, attempts, state):
+def test_job_obeys_attempts_and_backoff_on_full_disk(
+    app, jobs, disk, runs, attempts, state, left_mib
+):
     @app.job(attempts=attempts, backoff=["1h"])
     async def charge() -> None:
         runs.append("charge")
         raise ValueError("declined " * 1_500)
 
     handle = charge.enqueue()
-    disk.fill()
+    disk.fill(left_mib * MIB)
     jobs.advance("30s")
     status = handle.status()
     assert (len(runs), status.state, status.attempt) == (1, state, 1)
     assert status.error.startswith("ValueError: declined")
 
 
-def test_batch_job_obeys_backoff_on_full_disk(app, jobs, disk, runs):
+def test_job_with_unsaved_progress_obeys_attempts_on_full_disk(app, jobs, disk, runs):
+    @app.job(attempts=1)
+    async def charge() -> None:
+        runs.append("charge")
+        raftq.current_job().progress = "x" * 5_000
+        raise ValueError("declined")
+
+    handle = charge.enqueue()
+    disk.fill(12 * MIB)
+    jobs.advance("30s")
+    assert (len(runs), handle.status().state) == (1, "failed")
+
+
+@each_level
+def test_batch_job_obeys_backoff_on_full_disk(app, jobs, disk, runs, left_mib):
     @app.batch_job(size=3, backoff=["1h"])
     async def charge(orders: list[int]) -> None:
         runs.extend(orders)
         raise ValueError("declined " * 1_500)
 
     handles = [charge.enqueue(order) for order in range(3)]
-    disk.fill()
+    disk.fill(left_mib * MIB)
     jobs.advance("30s")
     assert (sorted(runs), [handle.status().attempt for handle in handles]) == ([0, 1, 2], [1] * 3)
 
@@ -119,6 +140,48 @@ def test_child_that_fails_on_full_disk_runs_once_and_its_parent_catches_the_erro
     disk.free()
     jobs.advance("2m")
     assert (len(runs), handle.result(0)) == (1, "card")
+
+
+def test_child_whose_exception_does_not_fit_runs_once(app, jobs, disk, runs):
+    @app.job(attempts=1)
+    async def charge() -> None:
+        runs.append("charge")
+        disk.fill(12 * MIB)
+        raise KeyError("card")
+
+    @app.workflow
+    async def order(flow) -> str:
+        try:
+            await flow.child(charge)
+        except RuntimeError as error:
+            return str(error)
+        return "paid"
+
+    handle = order.enqueue()
+    jobs.advance("30s")
+    disk.free()
+    jobs.advance("2m")
+    assert (len(runs), "KeyError" in handle.result(0)) == (1, True)
+
+
+@each_level
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_step_that_fails_on_full_disk_obeys_attempts(app, jobs, disk, runs, attempts, left_mib):
+    async def charge() -> None:
+        runs.append("charge")
+        if len(runs) == 1:
+            disk.fill(left_mib * MIB)
+        raise ValueError("declined")
+
+    @app.workflow(attempts=attempts)
+    async def order(flow) -> None:
+        await flow.step(charge)
+
+    handle = order.enqueue()
+    jobs.advance("5m")
+    disk.free()
+    jobs.advance("5m")
+    assert (len(runs), handle.status().state) == (attempts, "failed")
 
 
 def test_steps_whose_results_a_full_disk_refuses_use_an_attempt(app, jobs, disk, runs):

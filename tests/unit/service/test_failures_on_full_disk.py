@@ -24,6 +24,7 @@ MIB: Final = 2**20
 RESERVE_BYTES: Final = Limits().min_disk_free_bytes
 LONG: Final = "x" + "é" * 5_000
 CUT: Final = LONG[:184] + CUT_MARK  # 399 bytes, because the cut splits no character
+SHORT: Final = LONG[:31] + "…"  # 64 bytes
 
 
 @asynccontextmanager
@@ -63,13 +64,13 @@ def failure(err: str = LONG, **options: Any) -> op.Change:
         (49, 47, LONG),
         (47, 47, CUT),
         (18, 47, CUT),
-        (16, 47, "store_full"),
+        (16, 47, SHORT),
         (33, -100, CUT),
-        (31, -100, "store_full"),
+        (31, -100, SHORT),
     ],
     ids=lambda value: str(value)[:10],
 )
-async def test_failure_may_use_only_the_reserve_that_draining_does_not_need(
+async def test_failure_keeps_less_of_its_error_as_the_disk_fills(
     left_mib: int, spare_mib: int, expected: str
 ) -> None:
     async with disk_with(left_mib * MIB, spare_bytes=spare_mib * MIB) as service:
@@ -79,12 +80,12 @@ async def test_failure_may_use_only_the_reserve_that_draining_does_not_need(
 @pytest.mark.parametrize(
     "parts",
     [
-        {"changes": [failure(result=b"1" * 5_000)]},
+        {"changes": [failure()._replace(value=b"1" * 50_100)]},
         {"changes": [failure(), op.Change("b", 0, value=b"1" * 50_010)]},
         {"changes": [failure(), op.Change("b", 0)]},
         {"changes": [failure()], "depends": [op.Depend("b", 0)]},
     ],
-    ids=["large result", "large value", "no failure", "other part"],
+    ids=["own value", "large value", "no failure", "other part"],
 )
 async def test_operation_with_more_than_small_failures_gets_no_extra_room(
     parts: dict[str, Any],
@@ -105,6 +106,11 @@ async def test_failure_with_log_lines_or_as_a_completion_gets_extra_room(
         assert await stored_error(service, modify(changes=[failure(**options)])) == CUT
 
 
+async def test_failure_loses_a_result_that_does_not_fit() -> None:
+    async with disk_with(31 * MIB) as service:
+        assert await stored_error(service, modify(changes=[failure(result=b"1" * 5_000)])) == SHORT
+
+
 async def test_cut_keeps_the_names_of_all_refused_steps() -> None:
     err = f"{NO_ROOM} {', '.join(['step 1000000 (attempt 1000000)'] * MAX_NAMED_RESULTS)}"
     async with disk_with(20 * MIB) as service:
@@ -115,7 +121,7 @@ async def test_cut_keeps_the_names_of_all_refused_steps() -> None:
     ("left_bytes", "expected"),
     [
         (2 * RESERVE_BYTES + MIB, LONG),
-        (2 * RESERVE_BYTES + 1_000, "store_full"),
+        (2 * RESERVE_BYTES + 1_000, SHORT),
         (2 * RESERVE_BYTES - 1_000, CUT),
         (20 * MIB, CUT),
     ],

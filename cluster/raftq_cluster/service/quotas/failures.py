@@ -1,14 +1,15 @@
 """Make room for failures on a nearly full disk. Pure.
 
 An attempt is counted by the change that stores its error text. If that change is refused, the task runs again, whatever
-its ``attempts`` and ``backoff``. So a nearly full disk treats failures in two special ways:
+its ``attempts`` and ``backoff``. So a nearly full disk treats failures in three special ways:
 
 - Long texts are cut before the disk's headroom is used up, so that the rest of it holds many failures.
 - Failures that are small after the cut may also use the part of the disk's reserve that draining does not need.
+- A failure that still does not fit keeps only the start of its text, and loses its result. It is then always stored.
 
 Draining comes first. A cluster that cannot take a snapshot cannot compact its log, and stops until an operator gives it
-space. So failures are still refused in the end. A large backlog needs the reserve for its snapshot, and gets only the
-cut.
+space. The shortest texts do not endanger that, because each replaces its task's previous text, and twice their size
+fits into the space that draining reserves for each task.
 """
 
 from collections.abc import Callable
@@ -26,6 +27,8 @@ from raftq_cluster.core.request_header import Ceilings, StoreLimit
 # The size of a text after the cut. It must hold the names of a workflow's refused steps (``raftq.workflows.journal``).
 MAX_CUT_ERROR_BYTES: Final = 400
 CUT_MARK: Final = "\n[cut: the disk was nearly full]"
+# The size of a text that is always stored. It must hold the name of one refused step.
+MAX_SHORT_ERROR_BYTES: Final = 64
 # The size of a small failure. A child's failure includes the exception for its parent, which cannot be cut.
 MAX_SMALL_FAILURE_BYTES: Final = 4096
 
@@ -47,26 +50,41 @@ def with_room_for_failures(
     for_whole_texts = Ceilings(limits=[disk._replace(headroom=disk.headroom // 2)])
     if not exceeded(growth_of(operation), for_whole_texts, is_operator=header.is_operator):
         return operation
-    operation = operation._replace(changes=[_cut(change) for change in operation.changes])
-    if not _has_only_small_failures(operation):
+    changes = [_cut(change, MAX_CUT_ERROR_BYTES, CUT_MARK) for change in operation.changes]
+    operation = operation._replace(changes=changes)
+    if operation.count_parts() != len(changes) or not all(change.err for change in changes):
+        return operation  # workers send the parts of a refused request again one by one
+    return _with_extra_room(operation, disk, load, growth_of)
+
+
+def _with_extra_room(
+    operation: op.Modify, disk: StoreLimit, load: Load, growth_of: Callable[[op.Operation], Growth]
+) -> op.Operation:
+    """Relax the disk's limit for an operation that has only failures. If that is not enough, shorten them."""
+    header, changes = op.header_of(operation), operation.changes
+    ceilings = header.ceilings or Ceilings()
+    others = [limit for limit in ceilings.limits if limit is not disk]
+    is_small = all(_size_bytes(change) <= MAX_SMALL_FAILURE_BYTES for change in changes)
+    room = Ceilings(limits=[_relaxed(disk, load) if is_small else disk])
+    if not exceeded(growth_of(operation), room, is_operator=header.is_operator):
+        return op.with_header(operation, ceilings=ceilings._replace(limits=[*others, *room.limits]))
+    short = operation._replace(changes=[_shortened(change) for change in changes])
+    added_bytes = sum(usage.added_bytes for usage in growth_of(short).by_prefix.values())
+    if added_bytes > MAX_SHORT_ERROR_BYTES * len(changes):
         return operation
-    limits = [_relaxed(limit, load) if limit is disk else limit for limit in ceilings.limits]
-    return operation._replace(header=header._replace(ceilings=ceilings._replace(limits=limits)))
+    return op.with_header(short, ceilings=ceilings._replace(limits=others))
 
 
-def _cut(change: op.Change) -> op.Change:
+def _cut(change: op.Change, max_bytes: int, mark: str) -> op.Change:
     text = (change.err or "").encode()
-    if len(text) <= MAX_CUT_ERROR_BYTES:
+    if len(text) <= max_bytes:
         return change
-    start = truncated(text, MAX_CUT_ERROR_BYTES - len(CUT_MARK))
-    return change._replace(err=start + CUT_MARK)
+    return change._replace(err=truncated(text, max_bytes - len(mark.encode())) + mark)
 
 
-def _has_only_small_failures(modify: op.Modify) -> bool:
-    """Return whether all parts are small failures. Workers send the parts of a refused request again one by one."""
-    return modify.count_parts() == len(modify.changes) and all(
-        change.err and _size_bytes(change) <= MAX_SMALL_FAILURE_BYTES for change in modify.changes
-    )
+def _shortened(change: op.Change) -> op.Change:
+    options = change.options and change.options._replace(result=b"")
+    return _cut(change, MAX_SHORT_ERROR_BYTES, "…")._replace(options=options)
 
 
 def _size_bytes(change: op.Change) -> int:
