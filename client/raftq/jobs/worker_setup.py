@@ -100,6 +100,7 @@ def worker_of(
         await deploy_sync.write(client)
 
     control.on_start = load_and_store
+    control.held_queues = deploy_sync.held_queues
     control.background = deploy_sync.keep_updated
     for app, function in runnable:
         if spec_of(function).is_workflow:
