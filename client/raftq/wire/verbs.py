@@ -428,7 +428,7 @@ _ALL: Final = (
         workflows.SignalWorkflowRequest,
         workflows.DeliveryReply,
         "Send a signal or an update to a workflow",
-        (*_WRITE_ERRORS, "task_not_found", "store_full"),
+        (*_WRITE_ERRORS, "dependency", "task_not_found", "store_full"),
     ),
     VerbSpec(
         "fork_workflow",

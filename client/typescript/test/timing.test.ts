@@ -6,7 +6,7 @@ import http from "node:http";
 import type { AddressInfo } from "node:net";
 import { test, type TestContext } from "node:test";
 import { serial } from "../src/batch.ts";
-import { type Handler, RaftqError, type wire } from "../src/index.ts";
+import { Client, type Handler, RaftqError, type wire } from "../src/index.ts";
 import { Run, type Services } from "../src/run.ts";
 import { sleep } from "../src/time.ts";
 import { Transport } from "../src/transport.ts";
@@ -172,6 +172,14 @@ test("the backoff does not grow while a lookup is slow", async (context) => {
   });
   await assert.rejects(transport.call("POST", "/", {}, { signal: controller.signal }));
   assert.deepEqual(pauses, [50, 50, 50]);
+});
+
+test("signal and update report a workflow that needs a fork as dropped", async () => {
+  const problem = { code: "dependency", status: 409, detail: "needs a fork", retryable: false };
+  const client = new Client(await serve((response) => response.writeHead(409).end(JSON.stringify(problem))));
+  const dropped = { code: "dropped", message: /needs a fork/, maybeApplied: false };
+  await assert.rejects(client.signal("/shop/order", 7, "paid"), dropped);
+  await assert.rejects(client.update("/shop/order", 7, "paid"), dropped);
 });
 
 test("no retry is sent after a pause of this process", async (t) => {

@@ -98,6 +98,8 @@ def _pack(rows: Sequence[Any]) -> tuple[Fields, int]:
             optional_count = max(optional_count, len(row.optional))
             size_bytes += len(row.after)
         flat = list(map(_stored_task, rows, repeat(optional_count)))
+    elif row_class is Posted:
+        flat = outcomes.encoded_receipts(rows)
     else:
         flat = [astuple(row._replace(value=b"") if row_class is DocRow else row) for row in rows]
     if len(flat) == 1:

@@ -28,7 +28,7 @@ from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.core.outcomes import Modified, Outcome
+from raftq_cluster.core.outcomes import Modified, Outcome, Posted
 from raftq_cluster.core.queries import Statuses
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.api import ServiceApi
@@ -335,14 +335,31 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
 
 def render_signal(index: int, outcome: Outcome) -> api.DeliveryReply:
     """Return the reply to a signal. Raises ``Refusal`` if the outcome is not a success."""
-    modified = responses.checked(outcome, index, Modified)
+    modified = checked(outcome, index, Modified)
+    refuse_if_fork_is_needed(index, modified.posted[0])
+    return delivery_reply(index, modified)
+
+
+def refuse_if_fork_is_needed(index: int, posted: Posted) -> None:
+    """Raise ``dependency`` if the workflow could not keep a signal, so that the sender retries until it has a fork.
+
+    The state machine does not refuse such a signal, because the rest of its modification may be a worker's commit.
+    """
+    if posted.needs_fork:
+        fork = command_line("raftq fork", posted.id)
+        detail = f"the workflow has failed, and needs a fork. Send the signal again after: {fork}"
+        raise Refusal("dependency", detail, index=index)
+
+
+def delivery_reply(index: int, modified: Modified) -> api.DeliveryReply:
+    """Return the reply that says whether a signal was stored."""
     (posted,) = modified.posted
     reply = api.DeliveryReply(id=posted.id, accepted=posted.accepted)
     if not posted.accepted:
         how = "failed" if role_of(posted.queue) == "dead_letter" else "ended"
         reply.reason = f"the workflow has {how}"
     if modified.inserted:
-        reply.started = not render_start(index, outcome).duplicate
+        reply.started = not render_start(index, modified).duplicate
     return reply
 
 
