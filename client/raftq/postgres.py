@@ -93,7 +93,8 @@ def insert(  # noqa: PLR0913 - the fields of a task
             ``delay``. The time until the commit, and until a node sees the task, counts too.
         keep: how long to keep an expired task in ``QUEUE/done/gc=0``.
         headers: metadata beside the value: up to 64 strings by name.
-        key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.
+        key: if a task of the queue has this key when your transaction commits, nothing is inserted. But a failed or
+            cancelled task is replaced, unless it is a workflow.
         kind: whether the task is a ``job`` or a ``workflow``.
         job_header: raftq's own fields of a job, such as ``meta``.
         options_from: as in :class:`~raftq.Insert`.

@@ -22,6 +22,7 @@ from raftq_cluster.config.settings import OPTIONS, Option
 from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.tables.docs import MAX_EMPTY_SETS
 from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES as MAX_STORED_KEY_BYTES
+from raftq_cluster.core.tables.settings import MAX_PATTERNS, MAX_SQS_QUEUES
 from raftq_cluster.servers.http.limits import MAX_HEADER_BYTES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
 from raftq_cluster.servers.http.requests import MAX_PARAMETERS
@@ -71,6 +72,8 @@ _FIXED: Final = {
     "max_claim_bytes": (
         MAX_CLAIM_BYTES, "the docs in the response to a claim of docs: their values, and 350 bytes for each"
     ),
+    "max_settings": (MAX_PATTERNS, "patterns that have queue settings, such as limits or a pause, in one shard"),
+    "max_sqs_queues": (MAX_SQS_QUEUES, "SQS queues, each of which counts toward `max_settings`"),
     "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
     "max_stored_key_bytes": (
         MAX_STORED_KEY_BYTES,

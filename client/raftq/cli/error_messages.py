@@ -40,6 +40,8 @@ _NO_NODE_REACHABLE: Final = Advice(
 )
 _BY_LIMIT: Final = {
     "max_tasks": "finish or delete tasks, or raise the limit: raftq queues set QUEUE --max-tasks N",
+    "max_settings": "find unused ones with raftq queues settings, and run: raftq queues set PATTERN --clear",
+    "max_sqs_queues": "list them: raftq queues settings",
     "max_unread_bytes": "see which signals the workflow waits for, and has not read: raftq get ID",
 }
 _ADVICE: Final[dict[str, Advice]] = {

@@ -37,4 +37,13 @@ class Feature(NamedTuple):
 
 KEEPS_SIGNALS: Final = Feature(2, "A failed workflow keeps new signals for its requeue.")
 TEXT_IN_ANY_LAYOUT: Final = Feature(2, "The history finds JSON as lists show it, such as a=1.")
-FEATURES: Final[Sequence[Feature]] = (TEXT_IN_ANY_LAYOUT, KEEPS_SIGNALS)
+SQL_REPLACES_FAILED: Final = Feature(2, "An enqueue in SQL replaces a failed or cancelled job.")
+AFTER_FOLLOWS_REPLACEMENTS: Final = Feature(2, "A new job waits for its dependency's replacement.")
+MORE_SETTINGS: Final = Feature(2, "SQS queues leave room for other queue settings.")
+FEATURES: Final[Sequence[Feature]] = (
+    KEEPS_SIGNALS,
+    TEXT_IN_ANY_LAYOUT,
+    SQL_REPLACES_FAILED,
+    AFTER_FOLLOWS_REPLACEMENTS,
+    MORE_SETTINGS,
+)

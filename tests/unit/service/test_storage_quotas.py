@@ -182,7 +182,7 @@ async def test_settings_have_share_and_reserve(tmp_path: Path) -> None:
         pytest.fail("settings have no quota")
 
     async with teams(tmp_path, limits=Limits()) as team:
-        assert await configure_all(team.blog, "/blog/{}") == 820
+        assert await configure_all(team.blog, "/blog/{}") == 1_640
         assert await ask(team.blog, "configure", pattern="/blog/0", paused=False) == "ok"
         assert await ask(team.shop, "configure", pattern="/shop/*", paused=True) == "ok"
         await configure_all(team.anywhere, "/{}")

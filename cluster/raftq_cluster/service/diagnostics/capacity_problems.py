@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import MemberStatus, Status
+from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import SpaceUse
-from raftq_cluster.core.queries import LargestUses
+from raftq_cluster.core.queries import AllSettings, LargestUses
+from raftq_cluster.core.tables import settings
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.local_reads import read
 
@@ -39,7 +41,7 @@ class _Limit(NamedTuple):
 
 async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) -> list[Problem]:
     """Report what is nearly full. Only the queues and namespaces that the client may read are named."""
-    problems = list(_key_problems(status))
+    problems = [*_key_problems(status), *await _settings_problems(service, status)]
     capacity = status.capacity
     max_memory, node = capacity.max_memory
     for limit in (
@@ -52,6 +54,23 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
     if status.capacity.lacks == "disk" or _filling_disks(status):
         problems += disk_problems(status, await read(service, LargestUses(True, MAX_NAMED)), now_ms)
     return problems
+
+
+async def _settings_problems(service: ServiceApi, status: Status) -> list[Problem]:
+    """Report that no more patterns can get settings. Count all of them, whichever the client may read."""
+    reader = service.with_permissions(permissions.READ, permissions.EVERYWHERE)
+    patterns = [row.pattern for row in await read(reader, AllSettings())]
+    sqs_count = sum(map(settings.is_sqs_queue, patterns))
+    if len(patterns) >= settings.max_patterns(status.log_format):
+        what = f"{len(patterns):,} patterns have queue settings, so no more can get any"
+        why = "Other queues cannot be paused, and new functions with limits do not run."
+        do = "remove unused ones: raftq queues settings, and then raftq queues set PATTERN --clear"
+    elif sqs_count >= settings.MAX_SQS_QUEUES:
+        what = f"There are {sqs_count:,} SQS queues, so no more can be created"
+        why, do = "", "delete unused SQS queues"
+    else:
+        return []
+    return [Problem(kind="node_warning", what=what, why=why, do=do, node=status.node)]
 
 
 def _limit_problem(status: Status, limit: _Limit, uses: Sequence[SpaceUse]) -> Problem:
