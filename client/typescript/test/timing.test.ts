@@ -176,7 +176,8 @@ test("the backoff does not grow while a lookup is slow", async (context) => {
 
 test("signal and update report a workflow that needs a fork as dropped", async () => {
   const problem = { code: "dependency", status: 409, detail: "needs a fork", retryable: false };
-  const client = new Client(await serve((response) => response.writeHead(409).end(JSON.stringify(problem))));
+  const headers = { "content-type": "application/problem+json" };
+  const client = new Client(await serve((response) => response.writeHead(409, headers).end(JSON.stringify(problem))));
   const dropped = { code: "dropped", message: /needs a fork/, maybeApplied: false };
   await assert.rejects(client.signal("/shop/order", 7, "paid"), dropped);
   await assert.rejects(client.update("/shop/order", 7, "paid"), dropped);

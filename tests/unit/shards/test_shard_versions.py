@@ -9,9 +9,11 @@ from tests.support.state_machine.task_table import configure
 
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.core import queries
+from raftq_cluster.core.outcomes import Modified, Posted
 from raftq_cluster.service.diagnostics.problems import urgency
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import wire
+from raftq_cluster.shards.wire import pack_outcome
 
 pytestmark = pytest.mark.asyncio
 
@@ -51,3 +53,8 @@ async def test_read_ignores_fields_that_only_other_shard_knows(monkeypatch):
 async def test_urgency_ranks_unknown_problem_of_other_shard_after_known_ones():
     known, unknown = [Problem(kind=kind, what="", why="", do="") for kind in ("no_worker", "novel")]
     assert urgency(known) < urgency(unknown)
+
+
+def test_pack_outcome_sends_receipts_that_first_format_can_read() -> None:
+    outcome = Modified(posted=(Posted("a", False, "/q/err"),))
+    assert pack_outcome(outcome)[1][-1] == [("a", False, "/q/err")]
