@@ -2,11 +2,11 @@
 
 import pytest
 
-from raftq import AsyncClient, NotFound
+from raftq import AsyncClient, DocSet, NotFound
 from raftq.transport.api import Transport
 
 CALLS_WITH_CLAIMANT = {
-    "docs.claim": lambda client: client.docs.claim(("/ns", "k")),
+    "docs.claim": lambda client: client.docs.claim(DocSet(namespace="/ns", key="k", version=0)),
     "groups.configure": lambda client: client.groups.configure("/q", "acme"),
     "groups.pause": lambda client: client.groups.pause("/q", "acme"),
     "groups.resume": lambda client: client.groups.resume("/q", "acme"),

@@ -284,7 +284,7 @@ async def test_worker_retries_writing_limits_and_schedules_after_outage() -> Non
         assert written == [1, 0]
 
 
-def test_after_in_batch_waits_for_each_later_replacement() -> None:
+def test_after_waits_for_each_earlier_and_later_replacement() -> None:
     wiki, runs = App("/wiki"), []
 
     @wiki.job(keep="1d")
@@ -298,6 +298,6 @@ def test_after_in_batch_waits_for_each_later_replacement() -> None:
             announce.enqueue("batched")
         save.enqueue("v2")
         save.enqueue("v3")
-        announce.enqueue("late")  # its dependency is gone, and counts as succeeded
+        announce.enqueue("late")
         jobs.advance("6s")
-    assert runs == ["late", "v3", "batched"]
+    assert runs == ["v3", "batched", "late"]

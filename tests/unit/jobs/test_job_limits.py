@@ -54,14 +54,14 @@ def test_write_settings_without_permission_suggests_command() -> None:
     with pytest.raises(
         PermissionDenied, match="queues set /limited/ship --max-running 2 --rate 20/m"
     ):
-        bridge_of(client).run(lambda client: write_settings(client, {limited: {}}))
+        bridge_of(client).run(lambda client: write_settings(client, {limited: {}}, set()))
 
 
 def test_write_settings_keeps_queue_only_limit_and_logs_removal_command(caplog) -> None:
     left = Settings(pattern="/left/ship", order="fifo", max_running=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
-    bridge_of(client).run(lambda client: write_settings(client, {function: {}}))
+    bridge_of(client).run(lambda client: write_settings(client, {function: {}}, set()))
     assert client.calls[-1] == (
         "configure",
         ("/left/ship",),
@@ -72,7 +72,7 @@ def test_write_settings_keeps_queue_only_limit_and_logs_removal_command(caplog) 
 
 def test_write_settings_without_limits_needs_no_read_permission() -> None:
     client = RecordingClient(settings=PermissionDenied("no"))
-    bridge_of(client).run(lambda client: write_settings(client, {ship: {}}))
+    bridge_of(client).run(lambda client: write_settings(client, {ship: {}}, set()))
 
 
 @pytest.mark.asyncio

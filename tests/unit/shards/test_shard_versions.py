@@ -55,6 +55,6 @@ async def test_urgency_ranks_unknown_problem_of_other_shard_after_known_ones():
     assert urgency(known) < urgency(unknown)
 
 
-def test_pack_outcome_sends_receipts_that_first_format_can_read() -> None:
+async def test_pack_outcome_sends_receipts_that_first_format_can_read() -> None:
     outcome = Modified(posted=(Posted("a", False, "/q/err"),))
     assert pack_outcome(outcome)[1][-1] == [("a", False, "/q/err")]

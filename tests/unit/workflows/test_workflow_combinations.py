@@ -343,8 +343,9 @@ def test_cancel_compensates_workflow_whose_journal_is_full(app, jobs, log, monke
 
     handle = order.enqueue()
     for _ in range(9):
-        handle.send("noise", "x" * 20_000)
-        jobs.advance()
+        if handle.read().state != "failed":
+            handle.send("noise", "x" * 20_000)
+            jobs.advance()
     assert handle.read().state == "failed"
     handle.cancel()
     jobs.advance()

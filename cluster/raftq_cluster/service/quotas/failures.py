@@ -62,17 +62,22 @@ def _with_extra_room(
 ) -> op.Operation:
     """Relax the disk's limit for an operation that has only failures. If that is not enough, shorten them."""
     header, changes = op.header_of(operation), operation.changes
-    ceilings = header.ceilings or Ceilings()
-    others = [limit for limit in ceilings.limits if limit is not disk]
+    others = [limit for limit in (header.ceilings or Ceilings()).limits if limit is not disk]
     is_small = all(_size_bytes(change) <= MAX_SMALL_FAILURE_BYTES for change in changes)
     room = Ceilings(limits=[_relaxed(disk, load) if is_small else disk])
     if not exceeded(growth_of(operation), room, is_operator=header.is_operator):
-        return op.with_header(operation, ceilings=ceilings._replace(limits=[*others, *room.limits]))
+        return _with_limits(operation, [*others, *room.limits])
     short = operation._replace(changes=[_shortened(change) for change in changes])
     added_bytes = sum(usage.added_bytes for usage in growth_of(short).by_prefix.values())
     if added_bytes > MAX_SHORT_ERROR_BYTES * len(changes):
         return operation
-    return op.with_header(short, ceilings=ceilings._replace(limits=others))
+    return _with_limits(short, others)
+
+
+def _with_limits(operation: op.Modify, limits: list[StoreLimit]) -> op.Modify:
+    header = op.header_of(operation)
+    ceilings = (header.ceilings or Ceilings())._replace(limits=limits)
+    return operation._replace(header=header._replace(ceilings=ceilings))
 
 
 def _cut(change: op.Change, max_bytes: int, mark: str) -> op.Change:
