@@ -246,6 +246,7 @@ TESTED_ELSEWHERE: Final = {
         "max_tasks",
     ),  # test_storage_quotas
     "max_plans",  # test_plans_have_share_for_each_prefix
+    "max_sqs_queues",  # the share of one prefix: test_queue_settings
     "max_paused_groups",  # test_pauses_and_snoozes_have_share_for_each_prefix
 }
 # Each tenant or workflow has its own. The senders in ``journal_watches`` count as ``watches``.
