@@ -12,6 +12,8 @@ import pytest
 
 from raftq.cli.commands import LazyGroup, load
 from raftq.cli.main import root
+from raftq.wire import command_line as command_lines
+from raftq.wire.documents import TaskFilter
 from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.process.cli import raftqd
 
@@ -87,9 +89,11 @@ def unknown_words(line: str) -> list[str]:
             break
         command, args = child, args[1:]
     # Without an option or an argument, it is prose, such as "raftq needs no tables".
-    if command is root:
-        is_prose = args[0] in PROSE or not re.match(r"raftq [a-z-]+ (--|[A-Z])", line)
+    if command in (root, raftqd) and not args[0].startswith("-"):
+        is_prose = args[0] in PROSE or not re.match(r"raftqd? [a-z-]+ (--|[A-Z])", line)
         return [] if is_prose else args[:1]
+    if isinstance(command, click.Group) and args and args[0][0].islower() and args[0] not in PROSE:
+        return args[:1]
     if command.context_settings.get("ignore_unknown_options"):  # it passes them on
         return []
     return [it for it in re.findall(r"(?<= )--[a-z-]+", line) if it not in options_of([command])]
@@ -105,25 +109,48 @@ def trees() -> dict[Path, ast.AST]:
 
 def test_advised_commands_exist(trees) -> None:
     lines = {it for tree in trees.values() for each in texts(tree) for it in ADVICE.findall(each)}
+    lines |= {
+        *ADVICE.findall(re.sub("{{.*?}}", "X", (ROOT / "deploy/alerts.yml").read_text("utf-8")))
+    }
     assert len(lines) > 100
+    assert all(map(unknown_words, ("raftq queues stop X", "raftqd mend X", "raftq move X --go")))
     assert {line: unknown for line in lines if (unknown := unknown_words(line))} == {}
 
 
-def built_commands(tree: ast.AST) -> Iterator[list[str]]:
-    """Yield the words of each call of ``command_line``."""
+def built_commands(tree: ast.AST) -> Iterator[str | None]:
+    """Yield the command of each call of ``command_line``, or None if its name or its options are computed."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "command_line":
-            options = [
-                it.value
-                for it in node.keywords
-                if isinstance(it.value, ast.Constant | ast.JoinedStr)
-            ]
-            parts = [
-                next(texts(it)) if isinstance(it, ast.Constant | ast.JoinedStr) else "X"
-                for it in (*node.args, *options)
-            ]
-            if parts[0].startswith("raftq ") and "X" not in parts[0]:
-                yield shlex.split(" ".join(parts))[1:]
+            command, *names = map(literal, node.args)
+            options = [literal(it.value) for it in node.keywords]
+            yield (
+                None
+                if "X" in (*command.split(), *options)
+                else " ".join([command, *names, *options])
+            )
+
+
+def literal(node: ast.expr) -> str:
+    return next(texts(node)) if isinstance(node, ast.Constant | ast.JoinedStr) else "X"
+
+
+FILTERS = command_lines.options_of(dict.fromkeys(TaskFilter.__struct_fields__, "X"))
+# What the modules that compute a command's name or options can advise.
+COMPUTED = {
+    "actions.py": [f"raftq fork X {FILTERS} --all"],
+    "failure_details.py": ["raftq requeue X --error X --all --group X"],
+    "forks.py": ["raftq fork X --step X"],
+    "get.py": ["raftq get X --task-key X"],
+    "jobs.py": [f"raftq jobs X {FILTERS} --state X --text X"],
+    "rm.py": [f"raftq cancel X {FILTERS} --state X"],
+    "task_problems.py": [f"raftq {it} X --err X --error X --all" for it in ("requeue", "fork")],
+    "waiting_reasons.py": [
+        "raftq queues set X --group X --max-running X --max-running-per-group X --rate X --order X",
+        "raftq queues resume X --group X",
+        "raftq queues pause X",
+    ],
+    "workflow_problems.py": ["raftq requeue X", "raftq cancel X"],
+}
 
 
 def is_complete(args: list[str]) -> bool:
@@ -140,9 +167,12 @@ def is_complete(args: list[str]) -> bool:
 
 
 def test_built_commands_parse(trees) -> None:
-    found = [args for tree in trees.values() for args in built_commands(tree)]
-    assert len(found) > 20
-    assert [args for args in found if not is_complete(args)] == []
+    found = [(path.name, line) for path, tree in trees.items() for line in built_commands(tree)]
+    assert {name for name, line in found if line is None} == COMPUTED.keys()
+    lines = [line for _, line in found if line and line.startswith("raftq ")]
+    assert len(lines) > 20
+    lines += [line for each in COMPUTED.values() for line in each]
+    assert [line for line in lines if not is_complete(shlex.split(line)[1:])] == []
     assert not any(map(is_complete, (["move", "X"], ["rerun", "X", "X"], ["cancel", "X", "--to"])))
 
 
@@ -186,7 +216,7 @@ MENTIONING = (
 )  # fmt: skip
 # Sentences, the node's ready line, and the messages between nodes.
 PROSE = {
-    "has", "queue", "loses", "private", "needs", "supports", "cannot",
+    "has", "queue", "loses", "private", "needs", "supports", "cannot", "lists", "or",
     "ready", "hello", "challenge", "welcome", "refusal",
 }  # fmt: skip
 
