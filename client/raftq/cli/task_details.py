@@ -3,13 +3,16 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from msgspec import Raw
+from msgspec.json import decode
+
 from raftq.cli.columns import task_state
 from raftq.cli.times import local_clock
 from raftq.cli.value_output import json_text, stored_value, value_text
-from raftq.jobs.job_state import PROGRESS, without_fields
+from raftq.jobs.job_state import PROGRESS
 from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
-from raftq.wire.job_header import raw_header, raw_result
+from raftq.wire.job_header import raw_result
 from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.sizes import LARGE_BYTES
 
@@ -25,7 +28,7 @@ def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[
 
     ``reason`` says why the task is not running; ``now_ms`` is the log time.
     """
-    header = task.job_header
+    header = decode(task.job_header_json or b"{}", type=dict[str, Raw])
     yield "id", f"{task.id}, version {task.version}"
     yield "queue", work_queue_of(task.queue) if is_done_queue(task.queue) else task.queue
     if task.key:
@@ -45,13 +48,13 @@ def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[
     yield "claims", str(task.claims)
     if task.expired_leases:
         yield "leases", f"{task.expired_leases} expired in a row"
-    if header.get(PROGRESS) is not None:
-        yield "progress", _format_value(raw_header(task.job_header_json or b"").progress or None)
+    if (progress := _format_value(header.pop(PROGRESS, None))) != "null":
+        yield "progress", progress
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
     yield from (("header", f"{name}: {text}") for name, text in task.headers.items())
-    if rest := without_fields(header, PROGRESS):  # which has its own line
-        yield "job", _format_value(rest)
+    if header:
+        yield "job", _format_value(header)
     yield "value", _format_value(stored_value(task))
     if task.err:
         yield "error", task.err

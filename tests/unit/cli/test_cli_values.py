@@ -70,6 +70,7 @@ def shop():
             inserts=[
                 raftq.Insert("/r", 1, id="result", kind="job"),
                 raftq.Insert("/p", 1, id="progress", job_header={"progress": Raw(NUMBER)}),
+                raftq.Insert("/m", 1, id="meta", job_header={"meta": Raw(OBJECT)}),
             ]
         )
         client.configure("/r", history="1d")
@@ -108,6 +109,7 @@ def test_rows_keep_the_text_of_numbers(shop, line, output):
     [
         "get waiting -o table",
         "get progress -o table",
+        "get meta -o table",
         "get result -o table",
         "get result -o json",
         "get result --follow -o table",
