@@ -35,9 +35,8 @@ from raftq.worker.worker import control_of
 Action = Literal["stop", "restart", "replace"]
 Actions = dict[Signals, tuple[Action, StopMode]]
 
-RELOADED_VARIABLE: Final = (
-    "RAFTQ_RELOADED"  # set in the processes that a signal has made load new code
-)
+# Set in the processes that a signal has made load new code.
+RELOADED_VARIABLE: Final = "RAFTQ_RELOADED"
 _STOP_SIGNALS: Final = frozenset({Signals.SIGTERM, Signals.SIGINT})
 _ACTIONS: Final[Actions] = {
     Signals.SIGTERM: ("stop", StopMode.DRAIN),

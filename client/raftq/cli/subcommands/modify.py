@@ -63,9 +63,8 @@ def _read_request(file: BinaryIO) -> "ModifyRequest":
     try:
         return formats.decode(body, ModifyRequest)
     except formats.MalformedError as error:
-        parse_object(
-            body.decode("utf-8-sig", "replace"), "The document"
-        )  # its error names the line
+        # If the JSON itself is invalid, this raises an error that names the line.
+        parse_object(body.decode("utf-8-sig", "replace"), "The document")
         where = f" (field {error.field})" if error.field else ""
         raise click.UsageError(f"The document is not a modification: {error}{where}") from None
 
