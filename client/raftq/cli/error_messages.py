@@ -104,6 +104,18 @@ _CHECKS: Final = {
     "cluster": "see whether it was applied: raftq cluster",
     "import": "run the same command again; it continues where it has stopped",
 }
+# These commands take a key, but may build their request from what they read. If the first one was applied, a retry is
+# then another request, and is refused.
+_DOCS_CHECK: Final = "see whether it was applied: raftq doc list NAMESPACE"
+_CHECKS_AFTER_RETRY: Final = {
+    "rm": _EVENTS_CHECK,
+    "task done": _EVENTS_CHECK,
+    "task fail": _EVENTS_CHECK,
+    "task release": _EVENTS_CHECK,
+    "task renew": "look at its version and lease: raftq get ID",
+    "doc put": _DOCS_CHECK,
+    "doc rm": _DOCS_CHECK,
+}
 
 
 def advise(error: BaseException, text: str) -> None:
@@ -119,7 +131,9 @@ def advise_for_command(error: Exception, ctx: click.Context) -> None:
     if check := _CHECKS.get(name) or _CHECKS.get(name.partition(" ")[0]):
         advise(error, check)
     elif key and any(param.name == "idempotency_key" for param in ctx.command.params):
-        advise(error, f"within five minutes, run the command again with --idempotency-key {key}")
+        retry = f"within four minutes, run the command again with --idempotency-key {key}"
+        check = _CHECKS_AFTER_RETRY.get(name)
+        advise(error, f"{retry} (if that is refused, {check})" if check else retry)
 
 
 def exit_code_of(error: "RaftqError") -> int:

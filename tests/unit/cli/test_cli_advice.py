@@ -14,11 +14,17 @@ WITH_KEY = {
     "task put q 1": "modify",
     "task claim q": "claim",
     "rm t@0": "modify",
+    "task fail t@0": "modify",
+    "history --id ENDED --delete --yes": "delete_history",
     "doc put docs k 1": "modify",
     "schedules add /shop/order 2h": "set_schedule",
     "schedules trigger /shop/order k": "trigger_schedule",
     "rerun ENDED --yes": "rerun",
 }
+# These build their request from what they have read, so the retry of one that was applied is another request.
+READ_FIRST = [
+    "rm t", "task done t", "task release t", "task fail t@0 --retry-in 1m", "doc put docs k 1 --id d", "doc rm docs d",
+]  # fmt: skip
 WITHOUT_KEY = {
     "cancel t": "cancel",
     "requeue t": "requeue",
@@ -45,6 +51,7 @@ def shop():
         jobs.advance()
         order.options(key="k").schedule("1h")
         jobs.queue.client().put("q", 1, id="t")
+        invoke(Opened(jobs.queue), "doc", "put", "docs", "k", "0", "--id", "d")
         yield jobs.queue, ended
 
 
@@ -60,10 +67,22 @@ def lose_reply(queue, verb, words, *, is_applied):
 def test_command_with_a_key_is_repeated_without_effect(shop, line, verb):
     queue, ended = shop
     words = [*line.replace("ENDED", ended).split(), "--idempotency-key", "k"]
-    assert lose_reply(queue, verb, words, is_applied=True).endswith("with --idempotency-key k")
+    advice = lose_reply(queue, verb, words, is_applied=True)
+    assert advice.startswith("within four minutes, run the command again with --idempotency-key k")
     before = queue.client().queues(), queue.client().docs.list("docs")
     assert invoke(Opened(queue), *words).code == 0
     assert (queue.client().queues(), queue.client().docs.list("docs")) == before
+
+
+@pytest.mark.parametrize("line", READ_FIRST)
+def test_command_whose_retry_is_refused_says_how_to_check(shop, line):
+    queue, _ = shop
+    words = [*line.split(), "--idempotency-key", "k"]
+    advice = lose_reply(queue, "modify", words, is_applied=True)
+    assert invoke(Opened(queue), *words).code in (3, 4)
+    check = re.search(r"if that is refused, .*: raftq (.*)\)", advice)[1]
+    check = check.replace("ID", "t").replace("NAMESPACE", "docs")
+    assert invoke(Opened(queue), *check.split()).code == 0
 
 
 @pytest.mark.parametrize(("line", "verb"), WITHOUT_KEY.items())

@@ -160,7 +160,7 @@ def _put_lines(
                 # Without --idempotency-key, the client has generated a key, which only the error contains.
                 failed_key = getattr(error, "idempotency_key", "") or key
                 _print_resume_hint(invocation, queue, count, last_line, failed_key, file)
-                advise(error, "within five minutes, run the command above")
+                advise(error, "within four minutes, run the command above")
             raise
     if not count:
         invocation.say("the input has no values")
