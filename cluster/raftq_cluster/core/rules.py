@@ -40,10 +40,12 @@ TEXT_IN_ANY_LAYOUT: Final = Feature(2, "The history finds JSON as lists show it,
 SQL_REPLACES_FAILED: Final = Feature(2, "An enqueue in SQL replaces a failed or cancelled job.")
 AFTER_FOLLOWS_REPLACEMENTS: Final = Feature(2, "A new job waits for its dependency's replacement.")
 MORE_SETTINGS: Final = Feature(2, "SQS queues leave room for other queue settings.")
+GUARDS_SIGNALS: Final = Feature(2, "A workflow accepts only one signal for a given version.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
     SQL_REPLACES_FAILED,
     AFTER_FOLLOWS_REPLACEMENTS,
     MORE_SETTINGS,
+    GUARDS_SIGNALS,
 )

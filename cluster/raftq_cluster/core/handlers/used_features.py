@@ -17,7 +17,7 @@ class Uses(Struct, gc=False):
     cancellations: bool = False  # a change cancels a task
     snoozes: bool = False  # a change snoozes its task's group or queue
     claim_resets: bool = False  # a change resets its task's count of claims
-    inboxes: bool = False  # a change or delete depends on a workflow's inbox, or sets its status
+    inboxes: bool = False  # a part depends on a workflow's inbox, or sets its status
     expected_queues: bool = False  # a part requires that its task is in a certain queue
     journals: bool = False  # the modification appends to a journal, or trims a log
     streams: bool = False  # it appends to an output stream
@@ -42,6 +42,7 @@ def uses_of(operation: op.Modify) -> Uses:
             uses.inboxes |= delete.options.seen is not None
             uses.expected_queues |= delete.options.expected_queue != ""
     for depend in operation.depends:
+        uses.inboxes |= bool(op.more_of(operation).posts)
         uses.expected_queues |= depend.expected_queue != ""
     if more := operation.more:
         uses.journals = bool(more.appends or more.trims)

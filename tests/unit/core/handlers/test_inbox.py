@@ -21,6 +21,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import FailedPart, Posted
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.routing_keys import Part, names_in, parts_of
+from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.state import MachineError
@@ -216,6 +217,23 @@ def test_seen_refuses_other_writes_after_later_messages(table, part, end):
     failed = FailedPart(part, 0, "flow", "unread_messages", row.version)
     assert table.refused(request(end(row, seen=0))) == (failed,)
     table.accepted(end(row, seen=1))
+
+
+@pytest.mark.parametrize("rules", [FIRST, NEWEST])
+def test_post_for_a_version_is_refused_while_the_inbox_has_a_message(table, rules):
+    table.machine.rules = rules
+    row = table.started()
+    depends = [op.Depend("flow", row.version)]
+    first, second = (
+        request(POST._replace(signal_id=id_))._replace(depends=depends) for id_ in ("s1", "s2")
+    )
+    table.do(first)
+    if rules != FIRST:
+        failed = FailedPart("depend", 0, "flow", "unread_messages", row.version)
+        assert table.refused(second) == (failed,)
+        table.accepted(op.Trim("flow", "inbox", 1), changing(row))
+        second = second._replace(depends=[op.Depend("flow", row.version + 1)])
+    assert table.do(second).posted == (Posted("flow", True, QUEUE),)
 
 
 def test_seen_refuses_a_restart_only_after_a_cancellation_or_a_restore(table):
