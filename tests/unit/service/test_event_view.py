@@ -49,6 +49,28 @@ class Node:
         self.told += ids
 
 
+@pytest.mark.parametrize("limit", [1, 7, 100, 10_000])
+async def test_event_read_returns_the_newest_events_after_a_cursor(
+    monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    monkeypatch.setattr(view, "SCAN_BYTES", 300)
+    monkeypatch.setattr(window, "MIN_BATCH", 7)
+    node, wanted = Node(), []
+    for number in range(100):
+        ids = [f"t{number}.{place}" for place in range(1 + number % 20)]
+        node.entry(*ids, queue="/other" if number % 3 or number > 90 else "/q")
+        wanted += [] if number % 3 or number > 90 else ids
+    first = await node.view.read(EventsRequest(after="0", prefix=["/q"], limit=3))
+    for after, rest in (("0", wanted), (first.cursor, wanted[len(first.events) :])):
+        reply = await node.view.read(
+            EventsRequest(after=after, prefix=["/q"], limit=limit, newest=True)
+        )
+        assert [event.id for event in reply.events] == rest[-limit:]
+    node.entry("later")
+    later = await node.view.read(EventsRequest(after=reply.cursor, newest=True))
+    assert [event.id for event in later.events] == ["later"]
+
+
 async def test_event_read_delivers_each_event_once_at_any_page_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
