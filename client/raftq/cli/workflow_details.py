@@ -76,7 +76,8 @@ def _task_label(step: "TimelineStep") -> str:
 
 def _state_text(step: "TimelineStep") -> str:
     queue_time = format_duration(max(0, step.began - step.started))
-    queued = f", queued for {queue_time}" if step.began else ""
+    before = f"attempt {step.child_attempts} began after" if step.child_attempts else "queued for"
+    queued = f", {before} {queue_time}" if step.began else ""
     if step.ended and step.purpose in ("timeout", "signal"):
         return "expired" if step.state == "done" else "not reached"
     if step.ended:

@@ -141,10 +141,16 @@ def event_of(outcome: LogRecord, command: Command, max_value_bytes: int) -> wire
         ran = (result.began, outcome.at - result.began) if 0 < result.began <= outcome.at else None
         if result.error is not None or has_failed:
             error = result.error or _error_of(result.error_code, outcome.text)
-            return wire.Failed(number, error, result.can_resume, ran)
+            return wire.Failed(number, error, result.can_resume, ran, attempts=result.attempts)
         if result.omitted:
             return wire.Failed(number, store_error(TooLarge(result.omitted)))
-        done = wire.Done(number, to_raw(result.value, MAX_VALUE_BYTES), result.meta, ran)
+        done = wire.Done(
+            number,
+            to_raw(result.value, MAX_VALUE_BYTES),
+            result.meta,
+            ran,
+            attempts=result.attempts,
+        )
         if spec_of(function).config.is_external or not result.began:
             spec_of(function).arguments.validate_result(msgspec.json.decode(done.result), done.meta)
         check_validated_size(spec_of(function).arguments, done, max_value_bytes)

@@ -204,8 +204,11 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
         timeline = recorded_timeline(
             event.journal, OUTCOMES[outcome], can_requeue=is_dead_letter and not needs_fork
         )
-        details.steps, details.signals, details.maps, details.signal_waits, is_complete = timeline
-        details.truncated += [] if is_complete else ["steps"]
+        details.steps, details.signals = timeline.steps, timeline.signals
+        details.maps, details.signal_waits = timeline.maps, timeline.signal_waits
+        details.truncated += [] if timeline.is_complete else ["steps"]
+        if outcome == CANCELLED:
+            details.by = details.by or timeline.cancelled_by
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
     key = without_nul(key)

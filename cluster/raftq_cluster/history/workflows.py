@@ -40,6 +40,7 @@ class RecordedTimeline(NamedTuple):
     maps: list[TimelineMap]
     signal_waits: list[SignalWait]
     is_complete: bool
+    cancelled_by: str
 
 
 def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> RecordedTimeline:
@@ -66,7 +67,7 @@ def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> Rec
     ]
     is_short = max(len(timeline.steps), len(received), len(timeline.signal_waits)) <= MAX_ITEMS
     is_complete = is_short and is_whole and timeline.has_all_waits
-    return RecordedTimeline(steps, signals, maps, waits, is_complete)
+    return RecordedTimeline(steps, signals, maps, waits, is_complete, _cut(timeline.cancelled_by))
 
 
 def _step(step: TimelineStep) -> Step:
@@ -81,7 +82,7 @@ def _step(step: TimelineStep) -> Step:
         arguments=_text(step.arguments),
         result=_text(step.result),
         error=_cut(step.error),
-        attempts=len(step.retries) + 1,
+        attempts=_bounded(step.child_attempts) or len(step.retries) + 1,
         retries=[
             Retry(at=it.at, error=_cut(it.error), retry_at=it.retry_at)
             for it in step.retries[-MAX_RETRIES:]

@@ -541,4 +541,6 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
             if child.parent == workflow.id:
                 step = by_id[child.id]
                 step.child_state = child.state
-                step.began = (child.claimed_at or 0) if step.kind == "job" else 0
+                if step.kind == "job":
+                    step.began = child.claimed_at or 0
+                    step.child_attempts = child.claims if child.claims > 1 else 0
