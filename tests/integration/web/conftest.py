@@ -18,7 +18,7 @@ from raftq import Client, Credentials, Insert
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder: Path = tmp_path_factory.mktemp("web")
     tokens = folder / "tokens.toml"
-    write_tokens(tokens, ada=["all:*"], reader=["read:*"])
+    write_tokens(tokens, ada=["all:*"], reader=["read:*"], clerk=["read:/shop/*"])
     with (
         NodeProcess(folder / "data", "--node-id", "n1", "--tokens", str(tokens)) as node,
         Client(node.text_url, credentials=Credentials(token=secret_of("ada"))) as client,

@@ -5,7 +5,9 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from decimal import Decimal
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -14,8 +16,10 @@ from tests.support.client.schedules import set_schedule
 from tests.support.processes.cluster import until
 
 import raftq
+import raftq_cluster
 from raftq import Insert
 
+DASHBOARD = Path(raftq_cluster.__file__).parent / "dashboard"
 app = raftq.App("/acts")
 repaired: set[str] = set()
 ERROR = "OSError: $disk is down"  # a command must quote it
@@ -38,6 +42,27 @@ async def deliver(name: str) -> None:
 @app.workflow(attempts=1)
 async def ship(flow: raftq.AsyncFlow, name: str) -> None:
     await flow.step(deliver, name)
+
+
+@app.job
+def notify() -> None: ...
+
+
+async def reserve() -> None: ...
+
+
+async def release(_reserved: None) -> None: ...
+
+
+@app.workflow(attempts=1)
+async def payout(flow: raftq.AsyncFlow) -> str:
+    await flow.options(undo=release).step(reserve)
+    await flow.child(notify)
+    await flow.child(notify)
+    amount = await flow.receive("amount", Decimal)
+    if amount < 0:
+        raise ValueError(amount)
+    return f"paid {amount}"
 
 
 @dataclass

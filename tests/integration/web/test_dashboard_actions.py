@@ -10,19 +10,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import Locator, Page, Route, expect
-from tests.integration.web.scenes import SCENES, Scene, app
+from tests.integration.web.scenes import DASHBOARD, SCENES, Scene, app
 from tests.support.apps.web_shop import Shop, freeze, navigate
 from tests.support.auth.tokens import secret_of
 from tests.support.processes.cluster import until
 from tests.support.processes.node import child_environment
 
-import raftq_cluster
-
-DASHBOARD = Path(raftq_cluster.__file__).parent / "dashboard"
 WITHOUT_WRITES = {"cluster.backUp", "cluster.add"}  # these have their own tests
 ACTIONS = """names => Promise.all(names.map(async (name) => {
     await import(`/ui/pages/${name}.js`)
@@ -44,6 +40,17 @@ def _worker(shop: Shop) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _close_pages(shop: Shop) -> None:
+    """Keep them open instead, because loading the dashboard takes as long as a test."""
+    shop.errors.clear()
+
+
+@pytest.fixture(scope="module")
+def page(shop: Shop) -> Page:
+    return shop.open("token.html")
+
+
 @contextmanager
 def writes(page: Page, handle: Callable[[Route], None]) -> Iterator[list[str]]:
     """Pass the page's writes to ``handle``, and collect their idempotency keys."""
@@ -58,8 +65,10 @@ def writes(page: Page, handle: Callable[[Route], None]) -> Iterator[list[str]]:
             handle(route)
 
     page.route("**/v1/**", sort)
-    yield keys
-    page.unroute_all(behavior="wait")
+    try:
+        yield keys
+    finally:
+        page.unroute_all(behavior="ignoreErrors")
 
 
 def problem(route: Route, status: int, code: str, **fields: object) -> None:
@@ -188,10 +197,14 @@ def run_commands(shop: Shop, commands: list[str]) -> None:
 
 
 @pytest.mark.parametrize("name", SCENES)
-def test_action_follows_the_rules(request: pytest.FixtureRequest, shop: Shop, name: str) -> None:
-    if name == "cluster.transfer":
+def test_action_follows_the_rules(
+    request: pytest.FixtureRequest, shop: Shop, page: Page, name: str
+) -> None:
+    action = name.partition(".")[2]
+    if action == "transfer":
         shop = request.getfixturevalue("replicated_shop")
-    page, action = shop.open("token.html"), name.partition(".")[2]
+        page = shop.open("token.html")
+        request.addfinalizer(page.context.close)
 
     scene = SCENES[name](shop, next(names))
     run_commands(shop, check_refused_and_unknown(Operator(page, scene, action)))
@@ -208,9 +221,9 @@ def test_action_follows_the_rules(request: pytest.FixtureRequest, shop: Shop, na
     assert [it for it in shop.errors if "Failed to load resource" not in it] == []
 
 
-def test_every_action_has_a_scene_and_no_other_code_can_write(shop: Shop) -> None:
+def test_every_action_has_a_scene_and_no_other_code_can_write(page: Page) -> None:
     pages = [it.stem for it in DASHBOARD.glob("pages/*.js")]
-    actions = {name for of_page in shop.open("").evaluate(ACTIONS, pages) for name in of_page}
+    actions = {name for of_page in page.evaluate(ACTIONS, pages) for name in of_page}
     assert actions == SCENES.keys() | WITHOUT_WRITES
 
     def files_with(pattern: str) -> set[str]:
@@ -222,8 +235,8 @@ def test_every_action_has_a_scene_and_no_other_code_can_write(shop: Shop) -> Non
     assert files_with(r"showModal") == {"dialog", "palette", "reauthenticate"}
 
 
-def test_backup_is_downloaded_once_and_keeps_its_dialog_if_refused(shop: Shop) -> None:
-    page = shop.open("cluster.html")
+def test_backup_is_downloaded_once_and_keeps_its_dialog_if_refused(page: Page) -> None:
+    navigate(page, "cluster.html")
     page.route("**/v1/backup", lambda route: problem(route, 429, "too_busy"), times=1)
     page.get_by_role("button", name="Back up").dblclick()
     expect(page.get_by_role("dialog")).to_contain_text("raftq export")
@@ -231,12 +244,12 @@ def test_backup_is_downloaded_once_and_keeps_its_dialog_if_refused(shop: Shop) -
     expect(page.get_by_role("alert")).to_contain_text("Refused. The node says no")
     with page.expect_download():
         page.get_by_role("button", name="Download").dblclick()
-    expect(page.locator("rq-toast")).to_have_attribute("data-outcome", "done")
+    expect(page.locator("rq-toast").last).to_have_attribute("data-outcome", "done")
 
 
-def test_add_node_only_informs(shop: Shop) -> None:
-    page = shop.open("cluster.html")
+def test_add_node_only_informs(page: Page) -> None:
+    navigate(page, "cluster.html")
     page.get_by_role("button", name="Add node").dblclick()
     expect(page.get_by_role("dialog")).to_contain_text("--join")
     page.keyboard.press("Enter")
-    expect(page.locator("dialog, rq-toast")).to_have_count(0)
+    expect(page.locator("dialog")).to_have_count(0)

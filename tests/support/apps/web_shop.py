@@ -49,7 +49,14 @@ def freeze(page: Page) -> None:
 class Shop:
     """A node with sample data, and a browser that records its pages' errors."""
 
-    def __init__(self, node: NodeProcess, client: Client, browser: Browser) -> None:
+    def __init__(
+        self,
+        node: NodeProcess,
+        client: Client,
+        browser: Browser,
+        credentials: Credentials | None = None,
+    ) -> None:
+        self._credentials = credentials or Credentials(token=secret_of("ada"))
         self.node = node
         self.client = client
         self.browser = browser
@@ -78,7 +85,7 @@ class Shop:
     def _record(self, path: str, message: ConsoleMessage) -> None:
         """Record a console message, except the 404 for a task that ended before its wait reason was fetched."""
         if not ("404" in message.text and message.location["url"].endswith("/reason")):
-            self.errors.append(f"{path}: {message.text}")
+            self.errors.append(f"{path}: {message.text} ({message.location['url']})")
 
     def errors_but_not_found(self) -> list[str]:
         """Clear the errors, and return all except 404s, which a page gets while it polls a deleted task."""
@@ -92,8 +99,7 @@ class Shop:
         stop = asyncio.Event()
 
         async def serve() -> None:
-            credentials = Credentials(token=secret_of("ada"))
-            async with AsyncClient(self.node.text_url, credentials=credentials) as client:
+            async with AsyncClient(self.node.text_url, credentials=self._credentials) as client:
                 running = app.worker(client=client, concurrency=4, **options)
                 served = asyncio.create_task(running.serve())
                 await stop.wait()

@@ -97,12 +97,32 @@ export const signIn = (account) => send('POST', '/ui/sign-in', { secret: '', bod
 
 let isSignedIn = false
 let renewing = null
+let identity = null
 
 // Waits until a rejected token has been replaced. Returns false if the user is redirected to the sign-in page.
 async function renewed(refused) {
-  if (token.value !== refused) return true
-  renewing ??= renew().finally(() => { renewing = null })
+  if (!renewing && token.value !== refused) return true
+  renewing ??= (async () => {
+    const isRenewed = await renew()
+    if (identity && token.value !== refused) await identify({ secret: token.value }).catch(startOver)
+    return isRenewed
+  })().finally(() => { renewing = null })
   return renewing
+}
+
+// Discards everything that this tab has loaded. It never resolves, so no request continues under another identity.
+export function startOver() {
+  document.body.replaceChildren()
+  location.reload()
+  return new Promise(() => {})
+}
+
+// The token's name and permissions. If they are not those under which the pages have loaded their data, it starts over.
+export async function identify(options) {
+  const { name, permissions } = await get('/v1/token', {}, options)
+  const current = JSON.stringify([name, permissions])
+  identity ??= current
+  return current === identity ? { name, permissions } : startOver()
 }
 
 async function renew() {
@@ -162,7 +182,7 @@ export async function read(path, query = {}, options = {}) {
 }
 
 // randomUUID() requires a secure context.
-export const randomKey = () =>
+const randomKey = () =>
   Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
 
 // A dry run of a write.

@@ -205,7 +205,8 @@ export async function requeueRetrying({ queue, error, group }) {
     async run(run) {
       await found.confirm()
       const [{ before, total }, tally] = [found, newTally()]
-      await apply(run, requeue, selections, { before }, { tally, total, done: () => `${tasks(tally.changed)} requeued` })
+      const done = () => `${tasks(tally.changed)} requeued`
+      await apply(run, requeue, selections, { before }, { tally, total, done })
       return summary(run, tally, total)
     },
   }
@@ -261,7 +262,8 @@ export async function removeTasks(selections) {
       ].filter(Boolean).join('. ')
       await apply(run, deleteTasks, selections, { before }, { tally: deleted, total, done })
       if (deleted.workflows) await apply(run, cancel, selections, { before }, { tally: cancelled, total, done })
-      return summary(run, { ...cancelled, changed: deleted.changed + cancelled.changed, claimed: deleted.claimed }, total)
+      const changed = deleted.changed + cancelled.changed
+      return summary(run, { ...cancelled, changed, claimed: deleted.claimed }, total)
     },
   }
 }

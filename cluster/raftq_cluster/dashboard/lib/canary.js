@@ -24,7 +24,8 @@ async function statusOf(ids, ended) {
   const busy = all.filter(({ id }) => !ended.has(id))
   const unserved = busy.find(({ queue }) => !isServed(known, queue))
   const problems = [
-    counted(inState('failed'), 'failed again'), counted(inState('cancelled'), 'did not complete (cancelled or deleted)'),
+    counted(inState('failed'), 'failed again'),
+    counted(inState('cancelled'), 'did not complete (cancelled or deleted)'),
   ]
   const progress = [
     `${inState('finished').length} of ${ids.length} completed`, ...problems,

@@ -1,5 +1,5 @@
 // Cached state that the sidebar and the pages share: members, queues, cluster time and permissions.
-import { claimant, get, node, read } from './api.js'
+import { claimant, get, identify, node, read } from './api.js'
 import { yieldToBrowser } from './poll.js'
 import { invalidate } from './updates.js'
 import { baseQueue, emptyRow, matches, rowOf, settingOf } from './model.js'
@@ -88,7 +88,7 @@ export const syncClock = cached(async () => {
 
 let grants = []
 export const currentToken = cached(async () => {
-  const { name, permissions } = await get('/v1/token')
+  const { name, permissions } = await identify()
   claimant.name = ['dashboard', name].filter(Boolean).join(':').slice(0, MAX_CLAIMANT)
   grants = permissions.map((text) => {
     const [actions, ...pattern] = text.split(':')

@@ -1,8 +1,12 @@
 // Components that the pages share: header, tables, sections, buttons.
 import { html } from './html.js'
+import { exact } from './format.js'
 import { icon } from './icons.js'
 import { missing } from './cluster.js'
 import { taskPage } from './routes.js'
+
+const MAX_HINTS = 5
+const MAX_EARLIER = 20 // cursors in a URL
 
 export const pageHeader = ({ breadcrumb, title, message, actions }) => html`
   <header class="head">
@@ -66,6 +70,49 @@ export const filter = (label, placeholder, more) => html`
 export const searchForm = (fields, kind = '') => html`
   <form class="filters history-search ${kind}"
     role="search">${fields}<button class="primary" type="submit">Search</button></form>`
+
+// The values of a search form.
+export const entered = (form) =>
+  Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]))
+
+// For a filter by function that has found nothing: links to the known paths that contain it as a segment.
+export function pathHint(path, known, urlOf) {
+  if (!path || known.some((name) => `${name}/`.startsWith(`${path}/`))) return null
+  const part = `/${path.replace(/^\/|\/$/g, '')}/`
+  const similar = [...new Set(known.filter((name) => `${name}/`.includes(part)))].slice(0, MAX_HINTS)
+  if (!similar.length) return !path.startsWith('/') && html`<p>A function has a whole path, such as /shop/mail.</p>`
+  return html`<p>Did you mean ${similar.map((name, n) => html`${n > 0 && ' or '}<a
+    href="${urlOf(name)}">${name}</a>`)}?</p>`
+}
+
+// The node's cursors lead only forward, so the URL has the page's number, and the cursors of the last pages before it.
+const pageNumber = () => Number(new URLSearchParams(location.search).get('page')) || 1
+
+// next: the cursor of the next page, if there is one. kept: parameters that the links need besides the URL's.
+export function pager(next, kept = {}) {
+  const params = new URLSearchParams(location.search)
+  const [number, earlier] = [pageNumber(), params.getAll('earlier')]
+  const link = (text, page, cursors) => {
+    const query = new URLSearchParams({ ...Object.fromEntries(params), ...kept })
+    for (const name of ['page', 'cursor', 'earlier']) query.delete(name)
+    if (page > 1) query.set('page', page)
+    if (cursors.at(-1)) query.set('cursor', cursors.at(-1))
+    for (const cursor of cursors.slice(-MAX_EARLIER, -1)) query.append('earlier', cursor)
+    return html`<a class="button" href="${location.pathname}?${query}">${text}</a>`
+  }
+  return (number > 1 || !!next) && html`<nav class="actions foot" aria-label="Pages">
+    <span class="note">Page ${number}</span>
+    ${number > 1 && link('First page', 1, [])}
+    ${earlier.length > 0 && link('Previous page', number - 1, earlier)}
+    ${!!next && link('Next page', number + 1, [...earlier, params.get('cursor') ?? '', next])}</nav>`
+}
+
+// How many results a search has found. A later page knows only its own.
+export function foundText(n, noun, hasMore) {
+  const plural = `${noun}${n === 1 ? '' : 's'}`
+  if (pageNumber() > 1) return `${exact(n)} more ${plural} on page ${pageNumber()}`
+  return hasMore && n ? `${exact(n)}+ ${noun}s found` : `${n ? exact(n) : 'No'} ${plural} found`
+}
 
 export const groupField = (group) => html`
   <label class="field">Group<input type="text" name="group" value="${group}"

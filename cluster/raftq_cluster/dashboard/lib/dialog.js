@@ -8,11 +8,16 @@ const FIELDS = 'input, select, textarea'
 // The node names a field by its path, such as inserts[0].delay_ms. A form's field has the last part as its name.
 function showRefusal(dialog, { field = '', message }) {
   const input = dialog.querySelector(`[name="${CSS.escape(field.split('.').at(-1))}"]`)
-  const label = input && (input.closest('fieldset')?.querySelector('legend') ?? input.labels[0].firstChild).textContent
+  const box = input?.closest('fieldset') ?? input?.closest('label')
+  const label = box && (box.querySelector('legend') ?? box.firstChild).textContent
+  const place = box ?? dialog.querySelector('.fields') // a long form scrolls
+  place.after(dialog.querySelector('.form-error'))
   render(dialog.querySelector('.form-error'), html`<b>Refused.</b> ${
     label ? `${label.trim()}: ${sentence(message, false)}` : sentence(message)}`)
   input?.setAttribute('aria-invalid', 'true')
-  ;(input ?? dialog.querySelector('.primary')).focus()
+  const focused = input ?? dialog.querySelector('.primary')
+  focused.focus()
+  dialog.querySelector('.form-error').scrollIntoView({ block: 'nearest' })
 }
 
 // title, message and submit are texts, or functions of the form. onSubmit(form) returns an error if it was refused.

@@ -7,25 +7,23 @@ import { matches } from './model.js'
 const PAGE_SIZE = 10_000
 const MAX_DELAY_MS = 10 * 365 * 86_400_000 // the longest delay that the API accepts
 
-// Returns a function that fetches the events since its last call, oldest first, starting after the cursor `after`.
-export function follow(kind, after = '0') {
-  return async () => {
-    const found = []
-    for (;;) {
-      try {
-        const { events, cursor } = await get('/v1/events', { after, kind, limit: PAGE_SIZE })
-        after = cursor
-        found.push(...events)
-        if (events.length < PAGE_SIZE) return found
-      } catch (failure) {
-        if (failure.code !== 'events_gone' || after === '0') throw failure
-        after = '0' // restart from the oldest retained event
-      }
+// Returns a function that fetches the newest events since its last call, oldest first. query: filters, and the limit.
+export function follow(query) {
+  let after = '0'
+  return async function next() {
+    try {
+      const { events, cursor } = await get('/v1/events', { limit: PAGE_SIZE, ...query, after, newest: true })
+      after = cursor
+      return events
+    } catch (failure) {
+      if (failure.code !== 'events_gone' || after === '0') throw failure
+      after = '0' // restart from the oldest retained event
+      return next()
     }
   }
 }
 
-const next = follow(['configured', 'paused', 'resumed'])
+const next = follow({ kind: ['configured', 'paused', 'resumed'] })
 const changes = []
 
 // The retained changes to a queue's settings, oldest first.
@@ -34,8 +32,9 @@ export async function changesOf(name) {
   return changes.filter(({ queue }) => matches(queue, name))
 }
 
-// The log index of a cursor.
-export const indexOf = ({ cursor }) => Number(cursor.split('-')[0])
+// If a task has moved, the node omits the queue that the token cannot read.
+export const queueOfEvent = ({ queue, to }) => queue ?? to
+const HIDDEN = 'a queue that you cannot read'
 
 const ICONS = {
   inserted: 'waiting',
@@ -72,7 +71,7 @@ const DETAILS = {
   retried: (event, now) => [error(event), by(event), event.due && `next attempt ${formatTime(event.due, now)}`],
   failed: (event) => [error(event), by(event)],
   done: (event) => [by(event)],
-  moved: (event) => [`to ${event.to}`, by(event)],
+  moved: (event) => [event.queue ? `to ${event.to ?? HIDDEN}` : `from ${HIDDEN}`, by(event)],
   released: (event, now) => [by(event), due(event, now)],
   changed: (event, now) => [by(event), due(event, now)],
   deleted: (event) => [by(event)],

@@ -34,6 +34,14 @@ export function formatDuration(ms) {
   return pair(Math.floor(s / 86_400), 'd', Math.floor((s % 86_400) / 3600), 'h')
 }
 
+// For a setting, which must not be rounded: 1.5 s, 1 h 30 min 5 s.
+export function exactDuration(ms) {
+  if (ms < 1000) return `${ms} ms`
+  const whole = (unit, of) => Math.floor(ms / unit) % of
+  return Object.entries({ d: whole(86_400_000, Infinity), h: whole(3_600_000, 24), min: whole(60_000, 60) })
+    .concat([['s', (ms % 60_000) / 1000]]).filter(([, n]) => n).map(([unit, n]) => `${n} ${unit}`).join(' ')
+}
+
 const UNITS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 }
 
 // Parses a duration in CLI syntax (30s, 1h30m, or seconds) to ms. NaN if it is invalid.
@@ -69,9 +77,11 @@ export function dayOf(at, now) {
   return named ?? `${weekday}, ${Number(day)} ${month}${Number(year) === new Date(now).getFullYear() ? '' : ` ${year}`}`
 }
 
-// A clock time today, a day and a time otherwise.
-export const formatTime = (at, now, seconds = true) =>
-  (dayOf(at, now) === 'today' ? clock(at, seconds) : `${dayOf(at, now)} ${clock(at, false)}`)
+// A clock time today, a day and a time otherwise. It names its zone if that is not `assumed`, as in another season.
+export function formatTime(at, now, seconds = true, assumed = zone(new Date(now))) {
+  const time = dayOf(at, now) === 'today' ? clock(at, seconds) : `${dayOf(at, now)} ${clock(at, false)}`
+  return zone(new Date(at)) === assumed ? time : `${time} ${zone(new Date(at))}`
+}
 
 export const ago = (at, now) => (now - at < 2000 ? 'just now' : `${formatDuration(now - at)} ago`)
 
@@ -93,7 +103,7 @@ export function celeryCall(value) {
 
 // The value of a task on one line.
 export function valuePreview({ value, value_b64: bytes, value_size: length, value_start: start }) {
-  if (bytes !== undefined) return `${exact(atob(bytes).length)} bytes`
+  if (bytes !== undefined) return `${exact(atob(bytes).length)} bytes, in Base64: ${bytes}`.slice(0, MAX_LINE)
   if (value === undefined) return length ? `(${size(Number(length))}) ${start ?? ''}…` : '(value not loaded)'
   const called = celeryCall(value)
   if (called) return `${called.name}(${called.args})`.slice(0, MAX_LINE)

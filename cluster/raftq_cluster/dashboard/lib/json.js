@@ -7,7 +7,7 @@ const INTEGER_KEY = /([{,]\s*")(\d+"\s*:)/g
 function revive(_, value, context) {
   if (typeof value === 'number') {
     const isExact = context?.source === undefined || String(value) === context.source
-    return isExact ? value : JSON.rawJSON(context.source)
+    return isExact ? value : JSON.rawJSON?.(context.source) ?? value
   }
   if (!value || typeof value !== 'object' || Array.isArray(value)) return value
   if (!Object.keys(value).some((key) => key.startsWith(MARK))) return value

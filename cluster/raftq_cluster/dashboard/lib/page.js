@@ -1,8 +1,8 @@
 // The base class of pages: load() fetches data when it may be stale, and view() renders it. A button names one of the
-// page's `actions`, or else a method. If the node is unreachable, the last data stays, with a notice.
+// page's `actions`, or else a method. If loading fails, the last data stays, with a notice in place of its summary.
 import { html, render } from './html.js'
-import { clock, exact } from './format.js'
-import { notice, pageHeader } from './components.js'
+import { clock, exact, sentence } from './format.js'
+import { empty, notice, pageHeader } from './components.js'
 import { ApiError, isTransient, node } from './api.js'
 import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
 import { perform } from './perform.js'
@@ -114,6 +114,7 @@ export class Page extends HTMLElement {
 
   // Returns false if loading failed.
   async show(needsFetch) {
+    if (this.error?.code === 'invalid' && !needsFetch) return true
     try {
       const [{ name }] = await Promise.all([currentToken(), syncClock()])
       this.cluster = await members()
@@ -124,6 +125,7 @@ export class Page extends HTMLElement {
       }
       if (needsFetch || this.isPolled) this.data = await this.load()
       this.isCached = false
+      this.error = null
       await yieldToBrowser()
       this.rerender()
       this.loadedAt = Date.now()
@@ -132,7 +134,7 @@ export class Page extends HTMLElement {
     } catch (error) {
       if (!(error instanceof ApiError)) throw error
       if (!isTransient(error)) this.showError(error)
-      return false
+      return error.code === 'invalid' // a retry would not help
     }
   }
 
@@ -144,6 +146,7 @@ export class Page extends HTMLElement {
     ]
     this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}`)
     this.afterRender?.()
+    if (this.error) this.showError(this.error)
   }
 
   clear() {
@@ -159,15 +162,35 @@ export class Page extends HTMLElement {
   }
 
   showError(error) {
-    if (NOT_FOUND.includes(error.code)) return this.render(this.notFound(error))
-    const lastUpdate = this.loadedAt ? ` Last updated at ${clock(this.loadedAt)}.` : ''
-    const banner = error.code === 'forbidden'
-      ? notice('warning', 'Permission denied',
-        `${error.message}. Ask your administrator for access.`)
-      : notice('warning', error.message, `Retrying.${lastUpdate} The other nodes also serve this dashboard.`)
+    this.error = error
+    if (NOT_FOUND.includes(error.code)) this.render(this.notFound(error))
+    else if (error.code === 'invalid') this.render(this.invalid(error))
+    else if (error.code === 'forbidden') this.showForbidden(error)
+    else this.showStale(error)
+  }
+
+  showForbidden({ message }) {
+    cache.clear()
     this.clear()
-    if (!this.querySelector('.notices')) render(this, html`<div class="notices"></div>`)
-    return render(this.querySelector('.notices'), banner)
+    render(this, html`<div class="notices">${
+      notice('warning', 'Permission denied', `${message}. Ask your administrator for access.`)}</div>`)
+  }
+
+  // A page whose every part is about the present has a `staleView`.
+  showStale({ message }) {
+    this.clear()
+    if (this.staleView || !this.querySelector(':scope > .notices:first-child')) {
+      render(this, html`<div class="notices"></div>${this.staleView?.()}`)
+    }
+    render(this.firstElementChild, notice('warning', message, 'Retrying. The other nodes also serve this dashboard.'))
+    this.querySelector('.summary')?.replaceChildren(
+      `The current state is unknown.${this.loadedAt ? ` Last updated at ${clock(this.loadedAt)}.` : ''}`)
+  }
+
+  // A page with a search form keeps it, so that the user can correct it.
+  invalid({ message }) {
+    return html`<div class="notices"></div>${pageHeader({ title: this.heading ?? 'Invalid address' })}
+      ${this.searchForm?.()}${empty('Invalid filter', sentence(message))}`
   }
 
   notFound(error) {

@@ -1,7 +1,7 @@
 // The one path of every action. Nothing else can write, or open a form. An action is an object with:
 //   dialog          optional: see dialog.js
 //   commands(form)  the equivalent CLI commands
-//   run(run)        gets a Run. It returns what it has done, or throws an ApiError. Without it, the dialog only informs.
+//   run(run)        gets a Run, and returns what it has done or throws an ApiError. Without it, a dialog only informs.
 import { ApiError, change } from './api.js'
 import { sentence } from './format.js'
 import { openDialog } from './dialog.js'
@@ -83,6 +83,7 @@ export async function perform(prepare) {
 }
 
 // The second click of a double click, and a key that is held down, would hit whatever the first has put there.
+const CONTROLS = '[data-action], dialog :is(button, li), rq-toast button'
 let isOnControl = false
 function ignore(event) {
   event.preventDefault()
@@ -90,7 +91,7 @@ function ignore(event) {
 }
 for (const type of ['mousedown', 'click']) {
   addEventListener(type, (event) => {
-    if (event.detail <= 1) isOnControl = !!event.target.closest('[data-action], dialog :is(button, li), rq-toast button')
+    if (event.detail <= 1) isOnControl = !!event.target.closest(CONTROLS)
     else if (isOnControl) ignore(event)
   }, true)
 }

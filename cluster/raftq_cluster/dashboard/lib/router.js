@@ -1,6 +1,7 @@
 // Opens the page for the URL. With the Navigation API, the sidebar and the modules persist across pages. Other browsers
 // do a full page load.
 import './sidebar.js'
+import { startOver } from './api.js'
 import { pageOf } from './routes.js'
 
 const MAX_AGE_MS = 3_600_000 // after this, navigation does a full load, because the node may have been upgraded
@@ -30,5 +31,8 @@ globalThis.navigation?.addEventListener('navigate', (event) => {
     event.intercept({ handler: navigate, focusReset: 'manual' })
   }
 })
+
+// The browser has kept this document for its Back button, but the token may have changed since.
+addEventListener('pageshow', ({ persisted }) => persisted && startOver())
 
 open()

@@ -80,7 +80,7 @@ class Sidebar extends HTMLElement {
         <p class="tools">
           <button class="bare" type="button" aria-label="Toggle dark mode" data-action="theme">${icon('theme')}</button>
           <button class="bare" type="button" aria-label="Keyboard shortcuts" data-action="keys"><kbd>?</kbd></button>
-          ${token.value && html`<button class="bare" type="button" data-action="signOut">Sign out</button>`}
+          ${token.value && html`<button class="bare out" type="button" data-action="signOut">Sign out</button>`}
         </p>
       </div>`)
   }

@@ -85,6 +85,9 @@ function fieldsOf(workflow, name) {
     ${field('On behalf of', 'by', '', 'optional')}`
 }
 
+const NEEDS_FORK = 'the workflow has failed, and needs a fork. Fork it on its page, then send the signal to the fork'
+const HAS_MESSAGE = 'the workflow has another message to read first, and may move on. Try again when it has'
+
 const openWait = ({ signal_waits: waits = [] }, name) =>
   waits.findLast(({ names, state: fate }) => fate === 'open' && names.includes(name))
 
@@ -93,10 +96,13 @@ const openWait = ({ signal_waits: waits = [] }, name) =>
 async function atSameWait(shown, name) {
   const current = await workflowOf(shown.id) ?? {}
   const [wait, shownWait] = [openWait(current, name), openWait(shown, name)]
-  const isSame = current.version === shown.version
-    || (shownWait ? wait?.started === shownWait.started : wait?.started <= shown.modified)
+  const isSame = shownWait
+    ? wait?.started === shownWait.started
+    : wait?.started <= shown.modified || (current.version === shown.version && current.waits?.signals?.includes(name))
   const answer = current.signals?.find((signal) =>
     signal.state === 'unread' && (wait?.names ?? [name]).includes(signal.name))
+  const needsFork = current.state === 'failed' && current.requeue_refusal && !current.parent && !current.successor
+  if (needsFork) throw refusal(NEEDS_FORK)
   if (answer) throw refusal(`the workflow has moved on: ${personOf(answer)} has already sent ${answer.name}`)
   if (!isSame) throw refusal('the workflow has moved on since the page showed it. Look at it again')
   return current
@@ -119,7 +125,10 @@ export async function sendSignal(listed, name) {
     async run({ form, write }) {
       const signal = { id, name, value: valueIn(form), by: textIn(form, 'by'), wait_ms: WAIT_MS }
       const { version } = await atSameWait(workflow, name)
-      return outcomeOf(name, await write('/v1/workflows/signal', byUser({ ...signal, version })))
+      const delivery = await write('/v1/workflows/signal', byUser({ ...signal, version })).catch((error) => {
+        throw error.code === 'dependency' ? refusal(error.failed?.length ? HAS_MESSAGE : NEEDS_FORK) : error
+      })
+      return outcomeOf(name, delivery)
     },
   }
 }

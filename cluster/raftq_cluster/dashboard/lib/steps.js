@@ -19,6 +19,9 @@ const bar = (kind, start, end) => ({ kind, start, end: end || undefined })
 const isSnoozed = ({ state, retry_at: due, retries = [] }) =>
   state === 'open' && due > now() && due !== retries.at(-1)?.retry_at
 
+// A record's step has `attempts`. Of a child's attempts, only the last has its times.
+const attemptsOf = ({ attempts, child_attempts: ofChild, retries = [] }) => attempts ?? ofChild ?? retries.length + 1
+
 function barsOf(step) {
   const { state, started, began, ended, retries = [], undoes, child_state: childState } = step
   const kind = isSnoozed(step) ? 'wait' : undoes && state === 'done' ? 'undo' : RAN[state]
@@ -31,14 +34,15 @@ function barsOf(step) {
       ...hasResumed ? [bar(kind, due, ended)] : [],
     ]
   }
-  if (began) return [bar('queued', started, began), bar(kind, began, ended)]
+  const before = attemptsOf(step) > 1 || childState === 'retrying' ? 'attempts' : 'queued'
+  if (began) return [bar(before, started, began), bar(kind, began, ended)]
   if (childState === 'suspended') return [bar('wait', started, ended)]
-  return [bar(['waiting', 'scheduled', 'blocked', 'retrying'].includes(childState) ? 'queued' : kind, started, ended)]
+  return [bar(['waiting', 'scheduled', 'blocked', 'retrying'].includes(childState) ? before : kind, started, ended)]
 }
 
 function noteOf(step, steps) {
-  const { retries = [], attempts = retries.length + 1 } = step
-  if (step.error) return headlineOf(step.error)
+  const [{ retries = [] }, attempts] = [step, attemptsOf(step)]
+  if (step.error) return `${attempts > 1 ? `${attempts} attempts: ` : ''}${headlineOf(step.error)}`
   if (isSnoozed(step)) {
     return `snoozed until ${formatTime(step.retry_at, now())}${step.reason ? ` (${step.reason})` : ''}`
   }
@@ -48,7 +52,7 @@ function noteOf(step, steps) {
     step.undoes && `compensates ${shortName(nameOf(steps[step.undoes - 1] ?? { kind: 'a step' }))}`,
     isEnqueued(step) && 'enqueued',
     attempts > 1 && `${attempts} attempts`,
-    step.began && `queued for ${formatElapsed(step.began - step.started)}`,
+    step.began && attempts === 1 && `queued for ${formatElapsed(step.began - step.started)}`,
     !step.began && step.child_state,
     step.state === 'cancelled' && 'cancelled',
   ].filter(Boolean).join(', ')
@@ -85,6 +89,8 @@ const timerRow = (step, steps) => ({
 
 export const isConsumed = ({ state }) => state !== 'unread' && state !== 'dropped'
 export const personOf = ({ by, sender }) => by || sender
+const fromWhom = (signal) => `from ${personOf(signal)}${signal.state === 'consumed' ? '' : `, ${signal.state}`}`
+const withTitle = (signal) => ({ ...signal, title: `${signal.name} ${fromWhom(signal)}` })
 
 function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
   const arrived = signals.filter(({ name, at }) => names.includes(name) && at >= started && at <= (ended || Infinity))
@@ -103,12 +109,34 @@ function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
     started,
     ended,
     bars: [bar('wait', started, ended)],
-    signals: arrived.map((signal) => ({
-      ...signal,
-      title: `${signal.name} from ${personOf(signal)}${signal.state === 'consumed' ? '' : `, ${signal.state}`}`,
-    })),
+    signals: arrived.map(withTitle),
   }
 }
+
+// The signals that came while nothing waited for them, such as those before their `receive`, and those that a fork has
+// inherited. Both lists are in the order of time.
+function outsideWaits(signals, waits) {
+  const waitsUntil = new Map() // by name
+  let next = 0
+  return signals.filter(({ name, at }) => {
+    for (; waits[next]?.started <= at; next += 1) {
+      const { names, ended } = waits[next]
+      for (const each of names) waitsUntil.set(each, Math.max(waitsUntil.get(each) ?? 0, ended || Infinity))
+    }
+    return !(waitsUntil.get(name) >= at)
+  })
+}
+
+const signalRow = (signal, n) => ({
+  id: `signal ${n}`,
+  name: `signal ${signal.name}`,
+  mark: { unread: 'waiting', dropped: 'gone' }[signal.state] ?? 'finished',
+  note: fromWhom(signal),
+  started: signal.at,
+  ended: signal.at,
+  bars: [],
+  signals: [withTitle(signal)],
+})
 
 const runTime = ({ started, began, ended }) => (ended || now()) - (began || started)
 const URGENCY = ['failed', 'retrying', 'running']
@@ -150,6 +178,7 @@ export function timelineRows({ steps: unnumbered = [], maps = [], signal_waits: 
     ...steps.filter(isShown).map((step) => [step, () => (step.kind === 'timer' ? timerRow : stepRow)(step, steps)]),
     ...maps.map((map) => [map, () => mapRow(map, steps)]),
     ...waits.map((wait, n) => [wait, () => waitRow(wait, n, steps, signals)]),
+    ...outsideWaits(signals, waits).map((signal, n) => [{ started: signal.at }, () => signalRow(signal, n)]),
   ].sort(([a], [b]) => a.started - b.started)
   return { rows: all.slice(-limit).map(([, build]) => build()), earlier: Math.max(0, all.length - limit) }
 }
@@ -170,10 +199,21 @@ export function namedSteps(steps, numbers) {
   return `${names.join(', ')}${more ? ` and ${more} more` : ''}`
 }
 
+// Such as "2 steps and 150 children", or "" if there are none. `repeated_work` in the CLI counts the same.
+function finishedWork(steps) {
+  const kinds = steps.filter(({ state, kind }) => state === 'done' && kind !== 'timer').map(({ kind }) => kind)
+  const own = kinds.filter((kind) => kind === 'step').length
+  const work = [[own, 'step', 'steps'], [kinds.length - own, 'child', 'children']]
+    .filter(([n]) => n).map(([n, one, many]) => `${exact(n)} ${n === 1 ? one : many}`).join(' and ')
+  return work && `${work} that ${kinds.length === 1 ? 'has' : 'have'} finished`
+}
+
 // What running a workflow again means, on every page.
-export function repeatedStepsMessage(steps, first) {
+export function repeatedStepsMessage({ steps, truncated }, first) {
   const numbers = steps.map((_, n) => n + 1).slice(first - 1).filter((number) => !steps[number - 1].undoes)
-  return numbers.length
-    ? `These steps run again, with new idempotency keys: ${namedSteps(steps, numbers)}.`
-    : 'No step runs again.'
+  if (!numbers.length) return 'No step runs again.'
+  const work = finishedWork(numbers.map((number) => steps[number - 1]))
+  const omitted = truncated ? ', and more that the timeline omits' : ''
+  return `These steps run again, with new idempotency keys: ${namedSteps(steps, numbers)}.${
+    work && ` That repeats ${work}${omitted}.`}`
 }

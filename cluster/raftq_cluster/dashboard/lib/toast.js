@@ -64,10 +64,12 @@ class Toast extends HTMLElement {
         && this.commands.map((line) => html`<rq-command line="${line}"></rq-command>`)}`)
   }
 
-  onclick = ({ target }) => {
-    if (!target.closest('.stop')) return
-    if (running.has(this)) this.isStopped = true
-    else this.remove()
+  connectedCallback() {
+    this.addEventListener('click', ({ target }) => {
+      if (!target.closest('.stop')) return
+      if (running.has(this)) this.isStopped = true
+      else this.remove()
+    })
   }
 }
 

@@ -21,7 +21,7 @@ const TICKS = [
 ]
 const LEGEND = {
   queued: 'queued', running: 'running', ran: 'ran', wait: 'waiting',
-  backoff: 'retrying', failed: 'failed', undo: 'compensation',
+  attempts: 'earlier attempts and their waits', backoff: 'retrying', failed: 'failed', undo: 'compensation',
 }
 
 const withLanes = (rows) => rows.flatMap((row) => row.lanes ?? row)
@@ -29,7 +29,9 @@ const withLanes = (rows) => rows.flatMap((row) => row.lanes ?? row)
 // The periods of work, and the instants at which a wait begins or ends.
 const activity = (rows, to) => withLanes(rows)
   .flatMap(({ bars, mayWait }) => bars.flatMap(({ kind, start, end = to }) =>
-    (WORK.includes(kind) && !mayWait ? [[start, end]] : kind === 'queued' ? [] : [[start, start], [end, end]])))
+    ((WORK.includes(kind) && !mayWait) || kind === 'attempts'
+      ? [[start, end]]
+      : kind === 'queued' ? [] : [[start, start], [end, end]])))
 
 function ticksOf({ start, end, width: share }, width) {
   const least = (end - start) * MIN_TICK / (share * width)
@@ -104,7 +106,7 @@ function waterfall({ lanes: all }, { x, to }) {
       return `M${x(start).toFixed(1)} ${y.toFixed(1)}h${length.toFixed(1)}v${height}h${-length.toFixed(1)}z`
     })).join('')
   return html`<svg class="bars" height="${MAP}" aria-hidden="true">${
-    ['queued', 'stopped', 'ran', 'running', 'failed']
+    ['queued', 'attempts', 'stopped', 'ran', 'running', 'failed']
       .map((kind) => html`<path class="${kind}" d="${path(kind)}"/>`)}</svg>`
 }
 

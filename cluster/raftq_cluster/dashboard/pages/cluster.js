@@ -112,6 +112,8 @@ class Cluster extends Page {
     return { ...cluster, problems: problems.filter(({ queue }) => !queue) }
   }
 
+  staleView() { return pageHeader({ title: 'Cluster' }) }
+
   view(cluster) {
     const isOne = cluster.members.length === 1
     return html`

@@ -3,15 +3,13 @@ import { html } from '../lib/html.js'
 import { clock, line, shellQuote } from '../lib/format.js'
 import { state } from '../lib/icons.js'
 import { button, filter, pageHeader, segmented } from '../lib/components.js'
-import { get } from '../lib/api.js'
-import { members, now } from '../lib/cluster.js'
-import { describeEvent, iconOf, indexOf } from '../lib/events.js'
+import { now } from '../lib/cluster.js'
+import { describeEvent, follow, iconOf, queueOfEvent } from '../lib/events.js'
 import { queuePage, taskPage } from '../lib/routes.js'
 import { baseQueue, hasEnded } from '../lib/model.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
-const ENTRIES = 20 // log entries in the first request
 const MAX_BUFFERED = 500 // events buffered for the filter; also the request limit
 const KINDS = {
   all: [],
@@ -21,11 +19,13 @@ const KINDS = {
 // Except renewals, which are too frequent.
 const ALL = ['inserted', 'claimed', 'done', 'arrived', 'released', 'collected', ...KINDS.failures, ...KINDS.changes]
 
+const queueLink = (queue) => html`<a href="${queuePage(queue)}">${hasEnded({ queue }) ? baseQueue(queue) : queue}</a>`
+
 const row = (event) => html`
   <li>
     <time>${clock(event.at)}</time>
     ${state(iconOf(event), event.kind)}
-    <p><a href="${queuePage(event.queue)}">${hasEnded(event) ? baseQueue(event.queue) : event.queue}</a>
+    <p>${queueLink(queueOfEvent(event))}
       ${event.id && html`<a class="id" href="${taskPage(event.id)}">${event.id}</a>`} ${describeEvent(event, now())}</p>
   </li>`
 
@@ -35,31 +35,18 @@ class Events extends Page {
   query = ''
   isPaused = false
   events = []
-  after = null
+  next = null
 
-  // Most recent entries have events; rare kinds are searched for in all retained events.
   async load() {
     if (this.isPaused) return this.events
-    const { kind } = this
-    const { index } = await members()
-    this.after ??= KINDS[kind].length || this.queue ? '0' : String(Math.max(0, index - ENTRIES))
-    const { events, cursor } = await this.read(KINDS[kind].length ? KINDS[kind] : ALL)
-    if (kind !== this.kind) return this.events // the filter has changed meanwhile
+    const { kind, queue: prefix } = this
+    const isFirst = !this.next
+    const next = this.next ??= follow({ kind: KINDS[kind].length ? KINDS[kind] : ALL, prefix, limit: MAX_BUFFERED })
+    const events = await next()
+    if (next !== this.next) return this.events // the filter has changed meanwhile
     this.events = [...events.reverse(), ...this.events].slice(0, MAX_BUFFERED)
-    this.isTruncated = events.length === MAX_BUFFERED
-    // If events arrive faster than they are read, the next request skips ahead to the newest entries.
-    const entries = this.isTruncated ? indexOf(events[0]) - indexOf(events.at(-1)) + 1 : 0
-    this.after = this.isTruncated ? String(Math.max(indexOf(events[0]), index - entries)) : cursor
+    this.isTruncated = !isFirst && events.length === MAX_BUFFERED
     return this.events
-  }
-
-  async read(kind) {
-    try {
-      return await get('/v1/events', { after: this.after, kind, prefix: this.queue, limit: MAX_BUFFERED })
-    } catch (error) {
-      if (error.code !== 'events_gone') throw error
-      return { events: [], cursor: '0' }
-    }
   }
 
   view(events) {
@@ -71,8 +58,11 @@ class Events extends Page {
         breadcrumb: html`<a href="queues.html">Queues</a>${queue
           && html`<span>/</span><a href="${queuePage(queue)}">${queue}</a>`}`,
         title: 'Events',
-        message: this.isPaused ? 'Paused.' : !newest ? 'No events yet.'
-          : this.isTruncated ? 'The event rate is too high to show every event.' : 'Newest first.',
+        message: [
+          this.isPaused ? 'Paused.' : !newest ? 'No events yet.'
+            : this.isTruncated ? 'The event rate is too high to show every event.' : 'Newest first.',
+          !queue && !!this.cluster.shard && ` Only the queues of shard ${this.cluster.shard}.`,
+        ],
         actions: button('togglePause', this.isPaused ? 'Resume' : 'Pause', { key: '.' }),
       })}
       ${filter('Filter events', 'Filter by task ID, queue, worker or error',
@@ -87,7 +77,7 @@ class Events extends Page {
   }
 
   select({ value }) {
-    Object.assign(this, { kind: value, events: [], after: null })
+    Object.assign(this, { kind: value, events: [], next: null })
     return this.refresh()
   }
 

@@ -2,11 +2,13 @@
 import { html } from '../lib/html.js'
 import { exact, formatTime, line, parseDuration, shellQuote, valuePreview, zone } from '../lib/format.js'
 import { queue as queueName } from '../lib/icons.js'
-import { empty, groupField, pageHeader, searchForm, section, segmented, table } from '../lib/components.js'
-import { get, read } from '../lib/api.js'
-import { now } from '../lib/cluster.js'
-import { durationOf, gapNotices, headlineOf, searchHistory, stateMark } from '../lib/history.js'
-import { historyCharts, HOUR, hoursFor } from '../lib/history-charts.js'
+import {
+  empty, entered, foundText, groupField, pageHeader, pager, pathHint, searchForm, section, segmented, table,
+} from '../lib/components.js'
+import { read } from '../lib/api.js'
+import { now, queues } from '../lib/cluster.js'
+import { durationOf, gapNotices, headlineOf, recordsOrNone, searchHistory, stateMark } from '../lib/history.js'
+import { chartsNote, historyCharts, HOUR, loadCharts } from '../lib/history-charts.js'
 import { historyPage, recordPage } from '../lib/routes.js'
 import { workflowsByKey, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
@@ -39,43 +41,51 @@ const row = (record) => html`
 const form = (filters, paths) => searchForm(html`
   <label class="field text">Text in arguments, results or errors
     <input type="text" name="text" value="${filters.text}" placeholder="ada@example.org"></label>
-  <label class="field">App or function
+  <label class="field long">App or function
     <input type="text" name="path" value="${filters.path}" list="recorded" placeholder="all"></label>
   <datalist id="recorded">${paths.map((path) => html`<option value="${path}"></option>`)}</datalist>
   ${groupField(filters.group)}
-  <label class="field">Key<input type="text" name="key" value="${filters.key}"></label>
+  <label class="field long">Key<input type="text" name="key" value="${filters.key}"></label>
   <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
     <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
   <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
   <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>`)
 
+const functionNames = async () => [
+  ...(await queues()).map(({ name }) => name), ...(await recordsOrNone({}, MAX_ROWS)).map(({ queue }) => queue),
+]
+
 const FLAGS = {
   text: '--text', group: '--group', key: '--task-key', state: '--state', since: '--since', until: '--until',
+  cursor: '--cursor',
 }
 
-const commandOf = (filters) => line('raftq history', filters.path ? [filters.path] : [],
-  Object.entries(FLAGS).filter(([name]) => filters[name])
+// The command may run on a machine in another time zone.
+const utc = (text) => timeOf(text) && new Date(text).toISOString()
+
+function commandOf({ path, since, until, ...others }) {
+  const filters = { ...others, since: utc(since), until: utc(until) }
+  return line('raftq history', path ? [path] : [], Object.entries(FLAGS).filter(([name]) => filters[name])
     .map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
+}
 
 class History extends Page {
+  heading = 'Job history'
   filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
     .map((name) => [name, this.params.get(name)]))
   cursor = this.params.get('cursor') ?? undefined
 
   connectedCallback() {
     super.connectedCallback()
-    this.addEventListener('submit', () => { location.href = historyPage(this.entered()) })
+    this.addEventListener('submit', ({ target }) => { location.href = historyPage(entered(target)) })
   }
 
   selectPeriod({ value }) {
     const since = localTime(now() - parseDuration(value.replace('Last ', '')))
-    location.href = historyPage({ ...this.entered(), since, until: '', period: value })
+    location.href = historyPage({ ...entered(this.querySelector('form')), since, until: '', period: value })
   }
 
-  entered() {
-    const fields = [...new FormData(this.querySelector('.history-search'))]
-    return Object.fromEntries(fields.map(([name, value]) => [name, value.trim()]))
-  }
+  searchForm() { return form(this.filters, this.data?.paths ?? []) }
 
   async load() {
     // A text search can examine millions of records, so events do not repeat it.
@@ -88,54 +98,47 @@ class History extends Page {
     const key = this.filters.key ?? this.filters.text
     const [page, charts, byKey] = await Promise.all([
       searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
-      hasCharts && this.loadCharts(this.filters.path, since ?? now() - retention, until ?? now()),
+      hasCharts && loadCharts(this.filters.path, since ?? now() - retention - HOUR, until),
       key ? workflowsByKey(key, MAX_ROWS) : [],
     ])
     const configured = recorded.map(({ pattern }) => pattern.replace(/\/\*$/, ''))
       .filter((path) => path && !path.endsWith('*'))
     const paths = new Set([...configured, ...page.records.map((record) => record.queue)])
     const live = byKey.filter(({ ended, group }) => !ended && (!this.group || group === this.group))
-    return { ...page, charts, paths: [...paths], live }
+    const known = this.filters.path && !page.records.length ? [...paths, ...await functionNames()] : []
+    return { ...page, charts, paths: [...paths], known, live }
   }
 
-  // Chooses the period by the time that has records, so that a young history still has fine bars.
-  async loadCharts(path, since, until) {
-    const load = async (hours) =>
-      (await get('/v1/history/stats', { path, since: Math.max(0, since), hours }))
-        .periods.filter(({ at }) => at < until)
-    const coarse = hoursFor(until - since)
-    const periods = await load(coarse)
-    const hours = Math.min(coarse, hoursFor(until - (periods[0]?.at ?? since)))
-    return { periods: hours === coarse ? periods : await load(hours), hours, until }
-  }
-
-  view({ records, next, gaps, charts, paths, live }) {
+  view({ records, next, gaps, charts, live }) {
+    const { since, until, state } = this.filters
     const isFiltered = Object.keys(this.filters).length > 0
-    const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
+    const found = foundText(records.length, 'job', next)
     return html`
       ${pageHeader({
-        title: 'Job history',
+        title: this.heading,
         message: html`${isFiltered
-          && html`<b>${found} found${live.length > 0 && `, and ${exact(live.length)} in progress`}.</b>`}
+          && html`<b>${found}${live.length > 0 && `, and ${exact(live.length)} in progress`}.</b>`}
           Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
           <a href="workflows.html">Workflows</a>.`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
       })}
-      ${form(this.filters, paths)}
-      <div>${gapNotices(gaps)}${charts && historyCharts(charts.periods, charts.hours, charts.until)}
+      ${this.searchForm()}
+      <div>${gapNotices(gaps)}${charts
+        ? historyCharts(charts, !!(since || until || state))
+        : chartsNote('No charts: they cannot be restricted to a text, a key or a group.')}
         ${live.length > 0 && section('Workflows in progress with this key', '', workflowTable(live))}</div>
       ${records.length ? table('records', COLUMNS, records.map(row)) : !live.length && this.nothing(isFiltered, next)}
+      ${pager(next)}
       <div class="foot commands">
-        ${next
-          && html`<p><a class="button" href="${historyPage({ ...this.filters, cursor: next })}">Older jobs</a></p>`}
-        <rq-command line="${commandOf(this.filters)}"></rq-command>
+        <rq-command line="${commandOf({ ...this.filters, cursor: this.cursor })}"></rq-command>
       </div>`
   }
 
   nothing(isFiltered, next) {
     if (next) return empty('No match among the newest jobs', 'Older jobs have not been searched yet.')
     return isFiltered
-      ? empty('No job matches', 'Try a longer period, or fewer filters.')
+      ? empty('No job matches', 'Try a longer period, or fewer filters.',
+        pathHint(this.filters.path, this.data.known, (path) => historyPage({ ...this.filters, path })))
       : empty('No jobs recorded yet', 'Workers turn the history on for their jobs. For other queues, set a retention.',
         html`<rq-command line="raftq queues set QUEUE --history 7d"></rq-command>`)
   }

@@ -1,11 +1,11 @@
 // Queue: throughput, latency, tasks, settings and actions.
 import { html } from '../lib/html.js'
 import {
-  ago, count, exact, formatDuration, formatElapsed, line, parseError, shellQuote, tasks, valuePreview,
+  ago, count, exact, exactDuration, formatDuration, formatElapsed, line, parseError, shellQuote, tasks, valuePreview,
   waiting, placeOf,
 } from '../lib/format.js'
 import { state } from '../lib/icons.js'
-import { button, empty, groupFilter, inGroup, pageHeader, table, waitReason } from '../lib/components.js'
+import { button, empty, groupFilter, inGroup, pageHeader, pager, table, waitReason } from '../lib/components.js'
 import { requeueTasks } from '../lib/bulk.js'
 import { addTask, changeGroup, editSettings, pauseQueue, resumeQueue, settingsFor } from '../lib/queue-actions.js'
 import '../lib/chart.js'
@@ -113,7 +113,7 @@ const row = (cells, isFailed) => (task) => html`
   </tr>`
 
 const FORMATTERS = {
-  duration: formatDuration, retention: (ms) => (ms ? formatDuration(ms) : 'off'),
+  duration: exactDuration, retention: (ms) => (ms ? exactDuration(ms) : 'off'),
   count: exact, switch: (is) => (is ? 'yes' : 'no'),
 }
 
@@ -238,6 +238,7 @@ class Queue extends Page {
         ],
       })}
       <rq-chart></rq-chart>
+      <div>${group && html`<p class="note foot">The summary, the chart and the timings cover all groups.</p>`}</div>
       <div class="two">
         <section class="section" aria-label="Tasks">
           <nav class="segmented states" aria-label="State">${tabs.map((each) => html`
@@ -262,11 +263,10 @@ class Queue extends Page {
               ${tab === 'failed' && html`<a href="${failedPage({ group })}">Group by error</a>`}
               ${stats.kind === 'workflow'
                 && html`<a href="${workflowsPage({ workflow: name, group })}">Search its workflows</a>`}</p>`}
-          <p class="actions foot">
-            ${cursor && html`<a class="button" href="${queuePage(name, tab, group)}">First page</a>`}
-            ${next && html`<a class="button" href="${queuePage(name, tab, group, next)}">${
-              next === FIRST ? 'All tasks, oldest first' : 'Next page'}</a>`}
-          </p>
+          ${next === FIRST
+            ? html`<p class="foot"><a class="button"
+              href="${queuePage(name, tab, group, FIRST)}">All tasks, oldest first</a></p>`
+            : !query && pager(next, { state: tab })}
         </section>
         <aside class="section" aria-label="Timings and settings">
           ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}

@@ -125,7 +125,8 @@ const rerunRecord = ({ record, task }) => ({
   dialog: {
     title: `Rerun ${functionOf(record)}?`,
     message: (record.steps?.length > 0
-      ? `This starts a new workflow. ${repeatedStepsMessage(record.steps, 1)}`
+      ? `This starts a new workflow. ${
+        repeatedStepsMessage({ steps: record.steps, truncated: record.truncated?.includes('steps') }, 1)}`
       : 'This enqueues a new job with the arguments of this record. It repeats all of the work.')
       + (isOpen(task) ? ` The original is still stored (${task.state}), and can run too.` : ''),
     submit: 'Rerun',
@@ -154,7 +155,8 @@ class Record extends Page {
     const at = this.params.get('at')
     const record = at && records.length ? await this.recordAt(at, records) : records[0]
     if (!record) {
-      throw new ApiError({ code: 'not_found', detail: `The history has no ${at ? 'such ' : ''}record of ${this.jobId}` })
+      const detail = `The history has no ${at ? 'such ' : ''}record of ${this.jobId}`
+      throw new ApiError({ code: 'not_found', detail })
     }
     const [task, refusal] = await Promise.all([storedJob(record), rerunRefusal(record)])
     return { record, task, refusal, others: records.filter((other) => other !== record) }

@@ -1,6 +1,6 @@
 // One schedule: its definition, next times and runs.
 import { html } from '../lib/html.js'
-import { formatDuration, formatTime, zone } from '../lib/format.js'
+import { exactDuration, formatTime, zone } from '../lib/format.js'
 import { state } from '../lib/icons.js'
 import { details, notice, pageHeader, section, table } from '../lib/components.js'
 import { get } from '../lib/api.js'
@@ -16,7 +16,7 @@ const MAX_RECORDS = 20
 const COLUMNS = [[`Due (${zone()})`], ['State'], ['Error', 'wide'], ['Duration', 'n']]
 
 const time = (at) => at && formatTime(at, now())
-const duration = (ms) => ms && formatDuration(ms)
+const duration = (ms) => ms && exactDuration(ms)
 
 // A run is a task until it has ended, and then a record.
 const runRow = (run) => html`
@@ -75,8 +75,9 @@ class Schedule extends Page {
         </div>
         <aside class="section" aria-label="Details">
           ${definition(each)}
-          ${each.next_times.length > 0 && html`<h3>Next times (${zone()})</h3>
-            <ol class="next-times">${each.next_times.map((at) => html`<li>${time(at)}</li>`)}</ol>`}
+          ${each.next_times.length > 0 && html`<h3>Next times</h3>
+            <ol class="next-times">${each.next_times.map((at) => html`
+              <li>${formatTime(at, now(), true, '')}</li>`)}</ol>`}
           <h3>CLI equivalent</h3>
           <rq-command line="${commandOf('get', each.queue, each.key)}"></rq-command>
         </aside>

@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { formatTime, valuePreview, zone } from '../lib/format.js'
 import { state } from '../lib/icons.js'
-import { empty, groupField, pageHeader, searchForm, table } from '../lib/components.js'
+import { empty, entered, groupField, pageHeader, pager, pathHint, searchForm, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { headlineOf, recordsOrNone } from '../lib/history.js'
@@ -68,6 +68,7 @@ function summary(all, isPart) {
 }
 
 class Schedules extends Page {
+  heading = 'Schedules'
   filters = Object.fromEntries([...this.params].filter(([name, value]) => value && name in FILTERS))
   cursor = this.params.get('cursor') ?? undefined
   actions = Object.fromEntries(['trigger', 'pause', 'resume'].map((verb) =>
@@ -75,30 +76,39 @@ class Schedules extends Page {
 
   connectedCallback() {
     super.connectedCallback()
-    this.addEventListener('submit', ({ target }) => {
-      location.href = schedulesPage(Object.fromEntries(new FormData(target)))
-    })
+    this.addEventListener('submit', ({ target }) => { location.href = schedulesPage(entered(target)) })
   }
 
   async load() {
     const { schedules, next } = await get('/v1/schedules', { ...this.filters, cursor: this.cursor }, { isExact: true })
     // Sort by name: if sorted by time, rows would move under the pointer.
     schedules.sort((a, b) => (`${a.queue} ${a.key}` < `${b.queue} ${b.key}` ? -1 : 1))
-    return { all: await withRuns(await withHolds(schedules), this.group), next }
+    const others = this.filters.path && !schedules.length ? (await get('/v1/schedules')).schedules : []
+    const all = await withRuns(await withHolds(schedules), this.group)
+    return { all, next, known: others.map(({ queue }) => queue) }
+  }
+
+  searchForm() {
+    return searchForm(Object.entries(FILTERS).map(([name, label]) => (name === 'group' ? groupField(this.group) : html`
+      <label class="field">${label}<input type="text" name="${name}"
+        value="${this.filters[name]}" placeholder="all"></label>`)))
   }
 
   view({ all, next }) {
     const isPart = !!(next || this.cursor)
     return html`
-      ${pageHeader({ title: 'Schedules', message: summary(all, isPart) })}
-      ${searchForm(Object.entries(FILTERS).map(([name, label]) => (name === 'group' ? groupField(this.group) : html`
-        <label class="field">${label}<input type="text" name="${name}"
-          value="${this.filters[name]}" placeholder="all"></label>`)))}
-      ${all.length ? table('schedules', COLUMNS, all.map(row)) : !isPart && !Object.keys(this.filters).length
-        && empty('No schedules yet', 'Give a job a schedule, and start its worker.',
-          html`<pre class="call">${EXAMPLE}</pre>`)}
-      ${next && html`<p class="foot"><a class="button"
-        href="${schedulesPage({ ...this.filters, cursor: next })}">Next page</a></p>`}`
+      ${pageHeader({ title: this.heading, message: summary(all, isPart) })}
+      ${this.searchForm()}
+      ${all.length ? table('schedules', COLUMNS, all.map(row)) : !isPart && this.nothing()}
+      ${pager(next)}`
+  }
+
+  nothing() {
+    return Object.keys(this.filters).length
+      ? empty('No schedule matches', 'Try fewer filters.',
+        pathHint(this.filters.path, this.data.known, (path) => schedulesPage({ ...this.filters, path })))
+      : empty('No schedules yet', 'Give a job a schedule, and start its worker.',
+        html`<pre class="call">${EXAMPLE}</pre>`)
   }
 }
 

@@ -3,7 +3,7 @@ import { html, render } from '../lib/html.js'
 import { icon, logo } from '../lib/icons.js'
 import '../lib/command.js'
 import { handleCallback, hostOf, redirectToProvider } from '../lib/oidc.js'
-import { get, token } from '../lib/api.js'
+import { get, refusal, token } from '../lib/api.js'
 
 const LAST = 'raftq-issuer' // the issuer last used in this browser
 const UNKNOWN = 'Invalid token. It may have been rotated or revoked.'
@@ -78,6 +78,7 @@ class SignIn extends HTMLElement {
   async enterToken(input) {
     const secret = input.value.trim()
     try {
+      if (/[^!-~]|["']/.test(secret)) throw refusal('Invalid token. Paste it without quotes or spaces')
       await get('/v1/token', {}, { secret })
     } catch (error) {
       this.show(error.code === 'unauthenticated' ? UNKNOWN : `${error.message}.`)

@@ -13,7 +13,7 @@ import '../lib/timeline.js'
 import { get, read } from '../lib/api.js'
 import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
-import { describeEvent } from '../lib/events.js'
+import { describeEvent, queueOfEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
 import { baseQueue, hasEnded, isSchedules } from '../lib/model.js'
 import { scheduleLink } from '../lib/schedules.js'
@@ -68,6 +68,10 @@ function valueSection(task, name) {
   const named = !isPlain(task) && argumentsOf(task.value)
   const called = celeryCall(task.value)
   if (called) return section('Arguments', '', html`<pre class="call" tabindex="0">${name}(${called.args})</pre>`)
+  if (task.value_b64 !== undefined) {
+    return section('Value', `${exact(atob(task.value_b64).length)} bytes, in Base64`,
+      html`<pre class="call cut" tabindex="0">${task.value_b64}</pre>`)
+  }
   const plain = () => (task.value === undefined ? valuePreview(task) : indentedJson(task.value, 4))
   return section(named ? 'Arguments' : 'Value', '', html`
     <pre class="call" tabindex="0">${named ? call(name, named) : plain()}</pre>`)
@@ -130,7 +134,7 @@ const attemptsOf = (task) => task.attempt || (task.err && !isPlain(task) ? 1 : 0
 // A deleted task, whose history the node still retains.
 function gone({ history }) {
   const [first, last] = [history.events[0], history.events.at(-1)]
-  const base = baseQueue(last.queue)
+  const base = baseQueue(queueOfEvent(last))
   const by = describeEvent(last, now())
   const state = mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)
   return html`
@@ -288,11 +292,14 @@ class Task extends Page {
     const why = isHeldUp && (workflow.status.startsWith('cancelling')
       ? waitReason({ ...reason, text: '' })
       : html`: ${waitReason(reason)}`)
+    // A workflow that had not started has no journal, and was cancelled by its last change.
+    const canceller = workflow.state === 'cancelled' && (workflow.cancelled_by
+      ?? (!task.claims && history.events.at(-1)?.by))
     return html`
       ${pageHeader({
         breadcrumb: workflowBreadcrumb(base),
         title: titleOf(name, workflow.key || task.id),
-        message: html`${statusOf(workflow)}${why}`,
+        message: html`${statusOf(workflow)}${why}${canceller && ` by ${placeOf(canceller)}`}`,
         actions: workflowButtons(workflow, task),
       })}
       <div>

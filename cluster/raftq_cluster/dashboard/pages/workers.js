@@ -73,15 +73,16 @@ const endedRow = ({ name, ended_at: end, queues: from }) => html`
     <td class="name wide">${from.slice(0, MAX_SHOWN).join(', ')} ${more(from)}</td>
   </tr>`
 
-function idleness(idle, all) {
-  if (all === 1) return idle ? 'The worker is idle.' : 'The worker is busy.'
-  if (!idle) return 'All workers are busy.'
+// A worker that has only lost its leases may be idle or dead.
+function idleness(idle, busy, all) {
+  if (busy === all) return all === 1 ? 'The worker is busy.' : 'All workers are busy.'
+  if (all === 1 || !idle) return idle > 0 && 'The worker is idle.'
   return `${exact(idle)} of ${exact(all)} workers ${idle === 1 ? 'is' : 'are'} idle.`
 }
 
 class Workers extends Page {
   isPolled = true
-  next = follow('expired')
+  next = follow({ kind: 'expired' })
   needsQueues = true
   expired = []
 
@@ -140,7 +141,7 @@ class Workers extends Page {
       }, and the tasks were returned to their queues.`,
       unserved.length > 0 && html`<b>${tasks(unserved.reduce((sum, each) => sum + each.waiting, 0))}</b> in
         ${unserved.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')} ${more(unserved)} waiting for a worker.`,
-      all.length > 0 && idleness(idle, all.length),
+      all.length > 0 && idleness(idle, all.filter(({ claimed }) => claimed.length).length, all.length),
     ].filter(Boolean)
     return html`
       ${pageHeader({ title: 'Workers', message: message.map((each) => html`${each} `) })}

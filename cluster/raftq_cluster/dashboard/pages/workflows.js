@@ -1,7 +1,7 @@
 // Workflows: the live and the ended ones in one list. The filters are in the URL, so a list can be shared as a link.
 import { html } from '../lib/html.js'
 import { exact, line, shellQuote } from '../lib/format.js'
-import { empty, groupField, pageHeader, searchForm } from '../lib/components.js'
+import { empty, entered, foundText, groupField, pageHeader, pager, pathHint, searchForm } from '../lib/components.js'
 import { queues } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
 import { workflowsPage } from '../lib/routes.js'
@@ -13,7 +13,7 @@ const MAX_ROWS = 50
 const LIVE = ['running', 'suspended', 'retrying', 'waiting', 'scheduled', 'blocked']
 const STATES = [...LIVE, 'failed', 'finished', 'cancelled']
 const FIELDS = ['key_prefix', 'workflow', 'group', 'signal', 'state', 'children']
-const FLAGS = { key_prefix: '--key-prefix', group: '--group', signal: '--signal', state: '--state' }
+const FLAGS = { key_prefix: '--key-prefix', group: '--group', signal: '--signal', state: '--state', cursor: '--cursor' }
 
 // A search by function, key or signal looks for particular workflows, which may be children.
 const hasChildren = (filters) => ['children', 'workflow', 'key_prefix', 'signal'].some((name) => filters[name])
@@ -37,9 +37,10 @@ const commandOf = (filters) => line('raftq workflows', filters.workflow ? [filte
   Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`)
     .concat(filters.children ? ['--children'] : []).join(' '))
 
-const counted = (n, more = '') => `${n ? exact(n) : 'No'}${more} ${n === 1 && !more ? 'workflow' : 'workflows'}`
+const counted = (n) => `${n ? exact(n) : 'No'} ${n === 1 ? 'workflow' : 'workflows'}`
 
 class Workflows extends Page {
+  heading = 'Workflows'
   needsQueues = true
   filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
     .map((name) => [name, this.params.get(name)]))
@@ -53,10 +54,7 @@ class Workflows extends Page {
 
   connectedCallback() {
     super.connectedCallback()
-    const search = () => {
-      const fields = [...new FormData(this.querySelector('form'))]
-      location.href = workflowsPage(Object.fromEntries(fields.map(([name, value]) => [name, value.trim()])))
-    }
+    const search = () => { location.href = workflowsPage(entered(this.querySelector('form'))) }
     this.addEventListener('submit', search)
     this.addEventListener('change', ({ target }) => target.matches('select') && search())
   }
@@ -64,15 +62,13 @@ class Workflows extends Page {
   async load() {
     const { workflow: path, ...filters } = this.filters
     const query = { ...filters, path, children: undefined, top_level: !hasChildren(this.filters), cursor: this.cursor }
-    const list = listWorkflows(query, MAX_ROWS).catch((error) => {
-      if (error.code !== 'invalid') throw error
-      return { workflows: [], gaps: [], refusal: error.message } // keeps the form, to correct it
-    })
-    const [page, all] = await Promise.all([list, queues()])
-    return { ...page, functions: all.filter(({ kind }) => kind === 'workflow') }
+    const [page, all] = await Promise.all([listWorkflows(query, MAX_ROWS), queues()])
+    return { ...page, functions: all.filter(({ kind }) => kind === 'workflow'), known: all.map(({ name }) => name) }
   }
 
-  view({ workflows, next, gaps, refusal, functions }) {
+  searchForm() { return form(this.filters, this.data?.functions ?? []) }
+
+  view({ workflows, next, gaps, functions }) {
     const isFiltered = Object.keys(this.filters).length > 0
     const total = (state) => functions.reduce((sum, counts) => sum + (counts[state] ?? 0), 0)
     const live = LIVE.reduce((sum, state) => sum + total(state), 0)
@@ -81,30 +77,29 @@ class Workflows extends Page {
       exact(total(state))}</b> ${state}</a>`)
     return html`
       ${pageHeader({
-        title: 'Workflows',
+        title: this.heading,
         message: html`<b>${isFiltered
-          ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found`
+          ? foundText(workflows.length, 'workflow', next)
           : `${counted(live)} in progress`}.</b>
           ${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
           !hasChildren(this.filters) && 'top-level '}workflows, newest first.`,
         actions: !this.filters.signal
           && html`<a class="button" href="${workflowsPage({ ...this.filters, signal: '*' })}">Waiting for a signal</a>`,
       })}
-      ${form(this.filters, functions)}
+      ${this.searchForm()}
       <div>${gapNotices(gaps)}</div>
-      ${workflows.length ? workflowTable(workflows, signalButtons) : this.nothing(isFiltered, next, refusal)}
+      ${workflows.length ? workflowTable(workflows, signalButtons) : this.nothing(isFiltered, next)}
+      ${pager(next)}
       <div class="foot commands">
-        ${next && html`<p><a class="button"
-          href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
-        <rq-command line="${commandOf(this.filters)}"></rq-command>
+        <rq-command line="${commandOf({ ...this.filters, cursor: this.cursor })}"></rq-command>
       </div>`
   }
 
-  nothing(isFiltered, next, refusal) {
-    if (refusal) return empty('Invalid filter', refusal)
+  nothing(isFiltered, next) {
     if (next) return empty('No match among the newest workflows', 'Older ones have not been searched yet.')
     return isFiltered
-      ? empty('No workflow matches', 'Try fewer filters.')
+      ? empty('No workflow matches', 'Try fewer filters.',
+        pathHint(this.filters.workflow, this.data.known, (workflow) => workflowsPage({ ...this.filters, workflow })))
       : empty('No workflows yet', 'A function with @app.workflow appears here when it is enqueued.')
   }
 }
