@@ -22,11 +22,10 @@ MAX_NESTING: Final = 200
 
 T = TypeVar("T")
 
-# For ``bytes.translate``: keep only quotes and brackets, and turn the brackets into the signed bytes 1 and -1.
+# For ``bytes.translate``: turn the brackets into the signed bytes 1 and -1.
 _BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _SLICE_BYTES: Final = 128 * 2**10
 _NO_BACKSLASH: Final = re.compile(rb"[^\\]")
-_OTHER_BYTES: Final = bytes(set(range(256)) - set(b'"[{]}'))
 # Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
     **dict.fromkeys(("queue", "queues", "pattern"), "max_queue_name_bytes"),
@@ -169,15 +168,17 @@ def check_nesting(text: bytes, max_depth: int) -> None:
     ):
         return
     depth = 0
-    for steps in _brackets(text):
+    for brackets in outside_strings(text, b"[{]}"):
+        steps = brackets.translate(_BRACKET_STEPS)
         if max(accumulate(array("b", steps), initial=depth)) > max_depth:
             raise MalformedError(f"the value is nested too deeply: the limit is {max_depth}")
         depth += 2 * steps.count(1) - len(steps)
 
 
-def _brackets(text: bytes) -> Iterator[bytes]:
-    """Yield the brackets of a JSON text that are not in strings, as the bytes 1 and -1."""
+def outside_strings(text: bytes, wanted: bytes) -> Iterator[bytes]:
+    """Yield those bytes of a JSON text that are among ``wanted`` and not in a string, in pieces."""
     # No loop over bytes in Python, because a request can have millions of brackets. Slices let other threads run.
+    others = bytes(range(256)).translate(None, wanted + b'"')
     start = quotes = 0
     while start < len(text):
         unescaped = _NO_BACKSLASH.search(text, start + _SLICE_BYTES)  # never end within an escape
@@ -185,6 +186,6 @@ def _brackets(text: bytes) -> Iterator[bytes]:
         piece, start = text[start:end], end
         if b"\\" in piece:
             piece = piece.replace(b"\\\\", b"").replace(b'\\"', b"")
-        sections = piece.translate(_BRACKET_STEPS, _OTHER_BYTES).replace(b'""', b"").split(b'"')
+        sections = piece.translate(None, others).replace(b'""', b"").split(b'"')
         yield b"".join(sections[quotes % 2 :: 2])
         quotes += len(sections) - 1

@@ -338,6 +338,33 @@ async def test_grpc_claim_dead_letters_a_value_that_the_client_cannot_receive() 
     assert "that a gRPC client receives" in dead.err
 
 
+@pytest.mark.parametrize(("item", "count"), [(0, 400_000), ([[[[]]]], 300_000), ("", 1_100_000)])
+@pytest.mark.asyncio
+async def test_grpc_claim_does_not_convert_a_value_with_too_many_items(item, count, monkeypatch):
+    monkeypatch.setattr(protobuf, "_fill_value", lambda *_: pytest.fail("this takes seconds"))
+    async with (
+        serving() as node,
+        connected(node) as channel,
+        AsyncClient("http://{}:{}".format(*node.server.address)) as client,
+    ):
+        await client.put("/q", [item] * count)
+        assert not (await call(channel, "TryClaim", claim())).HasField("task")
+        assert len(await client.tasks("/q/err", omit_values=True)) == 1
+
+
+@settings(derandomize=True, max_examples=200)
+@given(
+    st.recursive(
+        st.none() | st.integers() | st.text('1,[{"\\'),
+        lambda inner: st.lists(inner) | st.dictionaries(st.text('1,["'), inner),
+    )
+)
+def test_min_value_bytes_is_a_lower_bound(value):
+    text = json.dumps(value).encode()
+    written = protobuf.write("Task", {"value": json.loads(text, parse_int=float)})
+    assert protobuf.min_value_bytes(text) <= len(written)
+
+
 @pytest.mark.asyncio
 async def test_cancelled_call_leaves_no_reference_cycle() -> None:
     with no_cyclic_garbage("raftq_cluster.dialects.entroq.grpc_connection"):

@@ -14,6 +14,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import quote
 
+from msgspec import Raw
+
 from raftq.wire.formats import encode
 from raftq_cluster.core.operations import Target
 from raftq_cluster.dialects.entroq import errors, protobuf, protojson
@@ -85,13 +87,23 @@ async def run_method(
         return
     while True:
         document = await _run_handler(call, name, request)
-        response = await _encode_response(in_thread, rpc.response, document)
-        if len(response) <= MAX_CLAIM_BYTES or name not in ("Claim", "TryClaim"):
-            break
-        task, limit = document["task"], f"the {MAX_CLAIM_BYTES} bytes that a gRPC client receives"
+        task = document.get("task") if name in ("Claim", "TryClaim") else None
+        if not (task and await _is_certainly_too_large(in_thread, task["value"])):
+            response = await _encode_response(in_thread, rpc.response, document)
+            if not task or len(response) <= MAX_CLAIM_BYTES:
+                break
+        limit = f"the {MAX_CLAIM_BYTES} bytes that a gRPC client receives"
         target = Target(task["id"], task["version"])
         await dead_letter(call.service, target, task["queue"], task["claimantId"], limit)
     yield _frame(response)
+
+
+async def _is_certainly_too_large(in_thread: InThread, value: object) -> bool:
+    """Recognize a value with too many items for a claim, because converting millions of them would take seconds."""
+    if not isinstance(value, Raw) or len(value) <= THREAD_THRESHOLD_BYTES:
+        return False
+    size_bytes: int = await in_thread(partial(protobuf.min_value_bytes, bytes(value)))
+    return size_bytes > MAX_CLAIM_BYTES
 
 
 async def _run_handler(call: Call, name: str, request: Any) -> Json:

@@ -15,7 +15,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, st
 from google.protobuf.message import DecodeError
 from msgspec import Raw
 
-from raftq.wire.formats import encode
+from raftq.wire.formats import encode, outside_strings
 from raftq_cluster.dialects.entroq.protojson import INT32_MAX, MAX_MESSAGES, MAX_TEXTS
 from raftq_cluster.service.refusals import Refusal, over_limit
 
@@ -31,6 +31,7 @@ MAX_FIELDS: Final = 8 * MAX_MESSAGES + 1
 _VARINT: Final = 0  # the two wire types that the top-level fields of requests have
 _LENGTH_DELIMITED: Final = 2
 _MAX_VARINT_BYTES: Final = 10
+_DIGITS_TO_ZERO: Final = bytes.maketrans(b"123456789", b"0" * 9)
 
 
 class Rpc(NamedTuple):
@@ -166,6 +167,19 @@ def _read_number(number: float) -> float:
     if not isfinite(number):
         raise ValueError(f"JSON has no {number}")
     return int(number) if number.is_integer() and abs(number) < _MAX_PLAIN_NOTATION else number
+
+
+def min_value_bytes(text: bytes) -> int:
+    """Return a lower bound for the size of a JSON value in protobuf, a hundred times faster than converting it.
+
+    Each item of an array or object takes at least 4 bytes, and a number takes 7 more.
+    """
+    commas = containers = numbers = 0
+    for piece in outside_strings(text, b",[{0123456789"):
+        commas += piece.count(b",")
+        containers += piece.count(b"[") + piece.count(b"{")
+        numbers += piece.translate(_DIGITS_TO_ZERO).count(b"0,")
+    return 4 * max(commas, containers) + 7 * numbers
 
 
 def write(message: str, document: Json) -> bytes:
