@@ -1,6 +1,6 @@
 """The table of actions, the decoding of their parameters, and the rules that all batches share."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sized
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -19,11 +19,18 @@ from raftq_cluster.dialects.sqs.calls import Call
 from raftq_cluster.dialects.sqs.definitions import Queue
 from raftq_cluster.dialects.sqs.documents import Batch, Entry, Reply
 from raftq_cluster.dialects.sqs.errors import SqsError, quoted
+from raftq_cluster.service.protocol.decoding import SkippedPart
 
 MAX_ENTRIES: Final = 10
 MAX_ENTRY_ID_CHARS: Final = 80
 _UNSUPPORTED: Final = ("AddPermission", "RemovePermission")
 
+
+class _Entries(msgspec.Struct, rename="pascal"):
+    entries: list[SkippedPart] = []
+
+
+_decode_entries: Final = msgspec.json.Decoder(_Entries).decode
 _EntriesHandler: TypeAlias = Callable[[Call, Queue, list[Any]], Awaitable[list[Reply | SqsError]]]
 
 
@@ -66,13 +73,17 @@ def _message_actions(
     return {name: _action(entry, single), f"{name}Batch": _action(Batch[entry], batch)}
 
 
-def _check_entries(entries: list[Entry]) -> None:
-    if not entries:
-        raise SqsError("EmptyBatchRequest", "A batch must have at least one entry.")
+def _check_count(entries: Sized) -> None:
     if len(entries) > MAX_ENTRIES:
         raise SqsError(
             "TooManyEntriesInBatchRequest", f"A batch can have at most {MAX_ENTRIES} entries."
         )
+
+
+def _check_entries(entries: list[Entry]) -> None:
+    if not entries:
+        raise SqsError("EmptyBatchRequest", "A batch must have at least one entry.")
+    _check_count(entries)
     ids = {entry.id for entry in entries}
     # SQS allows fewer characters. But clients use message ids here, and those can be any task's id.
     if not all(
@@ -127,6 +138,8 @@ def parse(body: bytes, target: str, *, is_query: bool) -> tuple[str, Any]:
     try:
         if is_query:
             return name, msgspec.convert(form, action.decoder.type, strict=False)
+        if name.endswith("Batch"):  # count first, because building many entries stalls the node
+            _check_count(_decode_entries(body or b"{}").entries)
         return name, action.decoder.decode(body or b"{}")
     except msgspec.ValidationError as error:
         raise SqsError("InvalidParameterValue", str(error)) from None

@@ -33,7 +33,6 @@ from raftq_cluster.servers.http.requests import (
     document_fields,
     path_segments,
     query_parameters,
-    read_document,
     read_flags,
     read_query,
     require_json,
@@ -42,6 +41,7 @@ from raftq_cluster.servers.http.requests import (
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.protocol.large_values import build, decode_large, render
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
@@ -249,7 +249,7 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
         if is_large := len(body) > LARGE_BYTES:
             document = await decode_large(service, body, verb.request)
         else:
-            document = read_document(body, verb.request)
+            document = decode_request(body, verb.request, service.limits)
         if has_key:
             take_key_header(request, document)
         if isinstance(verb, CompoundVerb):

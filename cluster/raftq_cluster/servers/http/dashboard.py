@@ -17,7 +17,7 @@ from raftq.wire.queue_settings import SETTINGS
 from raftq_cluster.auth.sign_in import SignInRequest
 from raftq_cluster.servers.http.admission import Client
 from raftq_cluster.servers.http.context import Context, Handler
-from raftq_cluster.servers.http.requests import read_document
+from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.refusals import Refusal
 
 PREFIX: Final = "/ui/"
@@ -111,7 +111,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         return responses.raw(encode(context.authenticator.providers()), _JSON)
 
     async def sign_in(request: web.BaseRequest, client: Client) -> web.StreamResponse:
-        document = read_document(await client.body(), SignInRequest)
+        document = decode_request(await client.body(), SignInRequest, context.service.limits)
         signed_in = await context.authenticator.sign_in(document, request.remote or "")
         return responses.raw(encode(signed_in), _JSON)
 

@@ -11,8 +11,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 from aiohttp import web
 
-from raftq.wire.formats import MEDIA_TYPE, MalformedError, bad_field, decode
-from raftq.wire.raw_values import with_raw_values
+from raftq.wire.formats import MEDIA_TYPE, bad_field
 from raftq_cluster.service.checks.names import check_key
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 
@@ -47,19 +46,6 @@ def require_json(request: web.BaseRequest) -> None:
     if media_type != MEDIA_TYPE or charsets - {"utf-8", "utf8"}:
         given = f", not {content_type[:100]!a}" if content_type else ""
         raise Refusal("unsupported_media_type", f"Content-Type must be {MEDIA_TYPE}{given}")
-
-
-def read_document(body: bytes, type_: type[T]) -> T:
-    """Decode a body into a document.
-
-    Raises:
-        Refusal: ``bad_request`` if the body cannot be parsed, ``invalid`` if a field is invalid, or ``too_large`` if a
-            field exceeds a limit.
-    """
-    try:
-        return decode(body, with_raw_values(type_))
-    except MalformedError as error:
-        raise refusal_of_document(error) from None
 
 
 def read_query(

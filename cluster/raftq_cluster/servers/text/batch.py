@@ -11,9 +11,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftq.wire.documents import Reply
-from raftq.wire.formats import MalformedError, decode
 from raftq.wire.queues import QueuesReply, QueuesRequest
-from raftq.wire.raw_values import with_raw_values
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.operations import Claim, Operation
@@ -26,8 +24,9 @@ from raftq_cluster.service import verbs
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
+from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.protocol.large_values import decode_large
-from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
+from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.verbs import VERBS, OperationVerb
 
 MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
@@ -223,7 +222,7 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
         run_large = partial(_call_large, batch.service, verb, rest)
         batch.queries.append(Query(rid, run_large, partial(replies.fail, rid), is_large=True))
         return
-    document = _decode_document(rest, verb.request)
+    document = decode_request(rest, verb.request, batch.service.limits)
     if not isinstance(verb, OperationVerb) or not verb.is_operation(document):
         run = partial(verbs.call, batch.service, verb, document)
         is_long_poll = verb.wait_ms(document) > 0
@@ -328,10 +327,3 @@ def _parse_number(digits: bytes, maximum: int, field: str) -> int:
         if number <= maximum:
             return number
     raise Refusal("invalid", f"{field} is a number from 0 to {maximum}", field=field)
-
-
-def _decode_document(body: bytes, type_: type[Any]) -> Any:
-    try:
-        return decode(body, with_raw_values(type_))
-    except MalformedError as error:
-        raise refusal_of_document(error) from None

@@ -12,8 +12,6 @@ from msgspec import Raw, Struct, defstruct
 from msgspec.structs import astuple
 
 from raftq.wire.documents import ModifyRequest
-from raftq.wire.formats import MalformedError, decode
-from raftq.wire.raw_values import with_raw_values
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.field_types import content_bytes
@@ -21,8 +19,9 @@ from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.quotas.tenants import Reservation
-from raftq_cluster.service.refusals import over_limit, refusal_of, refusal_of_document
+from raftq_cluster.service.refusals import over_limit, refusal_of
 
 T = TypeVar("T")
 
@@ -64,24 +63,21 @@ async def decode_large(service: ServiceApi, body: bytes, type_: type[T]) -> T:
         Refusal: ``bad_request`` if ``body`` cannot be parsed. ``invalid`` if a field is invalid. ``too_large`` if a
             field exceeds its limit, or if the request exceeds ``max_envelope_bytes`` even without its values.
     """
-    run = partial(_decode, body, type_, service.limits.max_envelope_bytes)
+    run = partial(_decode, body, type_, service.limits)
     return await service.quotas.thread_scheduler.run(service.tenant, run)
 
 
-def _decode(body: bytes, type_: type[T], max_envelope_bytes: int) -> T:
+def _decode(body: bytes, type_: type[T], limits: Limits) -> T:
     """Decode a request. Refuse it if its envelope (everything except the values) exceeds ``max_envelope_bytes``.
 
     The check comes first because millions of small items would take seconds and gigabytes to decode.
     """
-    try:
-        if len(body) > max_envelope_bytes:
-            outline = decode(body, _outline_type())
-            if (size_bytes := len(body) - _value_bytes(outline)) > max_envelope_bytes:
-                what = f"the request has {size_bytes} bytes besides its values"
-                raise over_limit("too_large", what, "max_envelope_bytes", max_envelope_bytes)
-        return decode(body, with_raw_values(type_))
-    except MalformedError as error:
-        raise refusal_of_document(error) from None
+    if len(body) > limits.max_envelope_bytes:
+        outline = decode_request(body, _outline_type(), limits)
+        if (size_bytes := len(body) - _value_bytes(outline)) > limits.max_envelope_bytes:
+            what = f"the request has {size_bytes} bytes besides its values"
+            raise over_limit("too_large", what, "max_envelope_bytes", limits.max_envelope_bytes)
+    return decode_request(body, type_, limits)
 
 
 @cache
