@@ -36,6 +36,7 @@ from raftq.adapters.celery.layout import Location, warn_ignored
 from raftq.adapters.celery.messages import (
     Message,
     check_celery_task,
+    check_sent_task,
     insert_of,
     is_rpc_reply,
     priority_of,
@@ -187,6 +188,7 @@ class Channel(virtual.Channel):
 
     def inserts_of(self, message: Payload, exchange: str, routing_key: str) -> list[Insert]:
         """Add the delivery fields to ``message``, and return an ``Insert`` for each queue to which it is routed."""
+        check_sent_task(message.get("headers") or {})
         self._inplace_augment_message(message, exchange, routing_key)
         queues = self._destinations(message, exchange, routing_key)
         expires = None if exchange else self._expiry_of(message, routing_key)

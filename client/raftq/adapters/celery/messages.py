@@ -4,8 +4,9 @@ import re
 import time
 from datetime import datetime
 from typing import Any, Final, TypeAlias
+from uuid import UUID
 
-from kombu.exceptions import DecodeError
+from kombu.exceptions import DecodeError, EncodeError
 from kombu.utils import json as kombu_json
 from msgspec import Raw, Struct, UnsetType, ValidationError, convert
 
@@ -16,18 +17,19 @@ from raftq.wire.durations import Duration
 Message: TypeAlias = dict[str, Any]
 
 MAX_PRIORITY: Final = 255  # as in AMQP
+_IDS: Final = ("id", "root_id", "parent_id", "group")  # each can also be a UUID object
 _GENERATED_NAME: Final = re.compile(r"(amq\.gen-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class _TaskFields(Struct):
     """The fields that Celery's worker relies on: headers in Celery's protocol 2, fields of the body in protocol 1."""
 
-    id: str
+    id: str | int
     task: str
     shadow: str | None = None
-    root_id: str | None = None
-    parent_id: str | None = None
-    group: str | None = None
+    root_id: str | int | None = None
+    parent_id: str | int | None = None
+    group: str | int | None = None
     group_index: int | None = None
     retries: int | None = None
     timelimit: tuple[float | None, float | None] | None = None
@@ -100,7 +102,7 @@ def check_celery_task(headers: dict[str, Any], body: Any) -> None:
     if not is_protocol_2 and not (isinstance(body, dict) and "task" in body):
         return  # an event or a command
     try:
-        convert(headers if is_protocol_2 else body, _TaskFields)
+        _check_fields(headers if is_protocol_2 else body)
         if is_protocol_2:
             args, kwargs, links = body
         else:
@@ -108,6 +110,20 @@ def check_celery_task(headers: dict[str, Any], body: Any) -> None:
         convert((args, kwargs, links), tuple[list[Any], dict[str, Any], _Links | None])
     except (ValidationError, TypeError, ValueError) as error:
         raise DecodeError(f"this is not a Celery task: {error}") from error
+
+
+def check_sent_task(headers: dict[str, Any]) -> None:
+    """Raise ``EncodeError`` if Celery sends a task whose headers :func:`check_celery_task` would refuse."""
+    if "task" in headers and "lang" in headers:  # other users of kombu may have a header "task" too
+        try:
+            _check_fields(kombu_json.loads(kombu_json.dumps(headers)))  # as the worker gets them
+        except ValidationError as error:
+            raise EncodeError(f"this is not a Celery task: {error}") from error
+
+
+def _check_fields(fields: dict[str, Any]) -> None:
+    ids = {name: str(fields[name]) for name in _IDS if isinstance(fields.get(name), UUID)}
+    convert(fields | ids, _TaskFields)
 
 
 def is_expired(task: Task, message: Message) -> bool:

@@ -288,6 +288,7 @@ class ResultBackend(KeyValueStoreBackend):
 
     # --- chords ---------------------------------------------------------------------------------
     # A chord is a group of tasks (the header; each task is a part), and a task that gets their results (the body).
+    # The ids that Celery passes can be UUID objects.
 
     def apply_chord(self, header_result_args: Any, body: Any, **_kwargs: Any) -> None:
         """Save the structure of a chord's header if it has nested groups.
@@ -296,7 +297,7 @@ class ResultBackend(KeyValueStoreBackend):
         """
         del body
         self.ensure_chords_allowed()
-        group_id, results = header_result_args[:2]
+        group_id, results = str(header_result_args[0]), header_result_args[1]
         self._run(lambda client: self._chords.reset(client, group_id))
         if type(results) not in {list, tuple}:
             return  # a generator, which must not be read ahead: Celery sends its tasks as it yields them
@@ -307,19 +308,19 @@ class ResultBackend(KeyValueStoreBackend):
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of parts of a chord."""
-        self._run(lambda client: self._chords.set_size(client, group_id, chord_size))
+        self._run(lambda client: self._chords.set_size(client, str(group_id), chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Record that one part was added to a chord."""
         del result
         # Not retried, because a retry could count the part twice.
-        self._run(lambda client: self._chords.add(client, chord_id))
+        self._run(lambda client: self._chords.add(client, str(chord_id)))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_kwargs: Any) -> None:
         """Store the result of a chord's part, and send the chord's body if this was the last part."""
-        group, part, index = request.group, request.id, request.group_index
-        if not group or not part:
+        if not request.group or not request.id:
             return
+        group, part, index = str(request.group), str(request.id), request.group_index
         value = self.encode([part, state, self.encode_result(result, state)])
         is_complete = self._run_with_retries(
             lambda client: self._chords.store_part_result(client, group, part, index, value)
@@ -402,7 +403,7 @@ async def _with_retries(
 def _nest(group: Any, results: dict[str, Any]) -> list[Any]:
     """Return ``results``, which are keyed by task id, in the structure of a ``GroupResult``."""
     return [
-        _nest(member, results) if isinstance(member, GroupResult) else results[member.id]
+        _nest(member, results) if isinstance(member, GroupResult) else results[str(member.id)]
         for member in group.results
     ]
 
