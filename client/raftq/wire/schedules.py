@@ -28,6 +28,9 @@ _ALIASES: Final = {
 }
 # cronsim 2.8 reads ``5-5/10`` as ``5-59/10``, and 2.9 as ``5``. All nodes must agree on the runs.
 _ONE_VALUE_RANGE: Final = re.compile(r"\b0?(\w{1,3})-0?\1/0?[1-9]\d*", re.IGNORECASE)
+# For cronsim, SUN is 0, so a range to it would go backwards.
+_RANGE_TO_SUNDAY: Final = re.compile(r"(?<!SUN)(?<!0)-SUN", re.IGNORECASE)
+_MONTHS: Final = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC".split()  # noqa: SIM905 - one line
 _SECOND_MS: Final = 1_000
 NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon after
 
@@ -55,6 +58,9 @@ class Schedule:
 
     If both the day of the month and the day of the week are restricted, either must match. If one of them begins with
     ``*``, both must, as in Vixie cron: ``0 0 */2 * 1`` means Mondays with an odd date.
+
+    With six fields, the first is the second. Other cron dialects put the second or the year last, so nodes refuse a new
+    expression that is also valid in that order, such as ``0 3 * * * *``. Name its months: ``0 3 * * JAN-DEC *``.
 
     A job at a fixed time of day runs once a day. If daylight saving time skips that time, it runs at the end of the
     gap; if the time occurs twice, it runs the first time. A cron expression whose minute or hour begins with ``*``
@@ -96,7 +102,7 @@ class Schedule:
             raise ValueError(f"there is no time zone {self.timezone!r}")
         self._zone = zone
         try:
-            self.text = text if isinstance(text, str) else f"{duration_ms(text)}ms"
+            self.text = normalized(text) if isinstance(text, str) else f"{duration_ms(text)}ms"
             self._line = _ONE_VALUE_RANGE.sub(r"\1", _ALIASES.get(self.text, self.text))
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
@@ -138,6 +144,30 @@ class Schedule:
         for time in _Cron(self._line, datetime.fromtimestamp(after_s, self._zone)):
             if time.timestamp() > after_s:
                 yield round(time.timestamp() * _SECOND_MS)
+
+
+def normalized(text: str) -> str:
+    """Return a schedule without tabs and without ranges to ``SUN``, so that nodes of all versions can read it."""
+    return _RANGE_TO_SUNDAY.sub("-7", text).replace("\t", " ")
+
+
+def check_unambiguous(text: str) -> None:
+    """Raise ``ValueError`` if a valid schedule has six fields, and is also valid with the second or the year last."""
+    fields = text.split()
+    if len(fields) != 6 or re.search(r"[A-Za-z#]", fields[5]):
+        return
+    minute_first = " ".join(fields[:5])
+    try:
+        CronSim(minute_first, datetime.fromtimestamp(0, UTC))
+    except CronSimError:
+        return
+    # No dialect takes a month's name for a weekday. Naming the weekdays could change which days match.
+    months = re.sub(r"(?<![/\d])\d+", lambda number: _MONTHS[int(number[0]) - 1], fields[4])
+    second_first = " ".join([*fields[:4], months.replace("*", "JAN-DEC"), fields[5]])
+    raise ValueError(
+        f"{text!r} is ambiguous, because cron dialects disagree about six fields. If the first is the minute,"
+        f" write {minute_first!r}. If it is the second, write {second_first!r}"
+    )
 
 
 def next_run_ms(

@@ -20,6 +20,7 @@ from raftq.wire import schedule_documents as api
 from raftq.wire.jobs import NewJobReply, is_under
 from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
+from raftq.wire.schedules import check_unambiguous, normalized
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import UNLIMITED
@@ -113,6 +114,16 @@ class _Access:
             raise self.missing()
         return self.task, decode_schedule(self.task.value or b"")
 
+    def check_new_expression(self, text: str) -> None:
+        """Refuse an ambiguous cron expression, unless the schedule that :meth:`read` has found already has it."""
+        with suppress(*UNREADABLE):
+            if self.task is not None and self.found()[1].schedule.split() == text.split():
+                return
+        try:
+            check_unambiguous(text)
+        except ValueError as error:
+            raise Refusal("invalid", f"{self._request.queue}: {error}", field="schedule") from None
+
     async def open_runs(self, schedule: StoredSchedule) -> list[wire.Task]:
         rows = (await self._node.read(runs.open_runs(schedule))).value
         return [task_document(row, with_value=False, now_ms=self.now_ms) for row in rows]
@@ -203,6 +214,7 @@ async def set_schedule(
         nonlocal planned
         task = access.task
         planned = wanted.with_due(wanted.next_ms(access.now_ms))
+        access.check_new_expression(wanted.schedule)
         if task is None:
             insert = wire.Insert(queue=access.queue, key=access.key, if_key_exists="fail")
             insert.value = Raw(json.encode(planned))
@@ -238,6 +250,7 @@ def _requested(request: api.SetScheduleRequest, set_by: str) -> StoredSchedule:
             "too_large", what, "max_schedule_argument_bytes", MAX_ARGUMENT_BYTES, "arguments"
         )
     fields = {name: getattr(request, name, UNSET) for name in StoredSchedule.__struct_fields__}
+    fields["schedule"] = normalized(request.schedule)
     for name in ("arguments", "meta"):
         try:
             json.decode(fields[name] or b"{}", type=dict)
