@@ -18,6 +18,7 @@ Source: OpenID Connect Core 1.0, sections 3.1 and 12; RFC 7636; RFC 9700.
 
 from base64 import urlsafe_b64encode
 from hashlib import sha256
+from typing import Final
 
 import msgspec
 
@@ -29,6 +30,8 @@ from raftq_cluster.auth.signed_tokens import (
     TokenRefusedError,
     VerifiedToken,
 )
+
+_USUAL_SCOPES: Final = ("profile", "email", "groups")
 
 
 class Provider(Reply):
@@ -78,8 +81,8 @@ def providers(signed: SignedTokens) -> list[Provider]:
 
 def _provider(issuer: Issuer) -> Provider:
     entry, metadata = issuer.entry, issuer.metadata
-    supported = metadata.scopes_supported or entry.scope.split()
-    scope = " ".join(scope for scope in entry.scope.split() if scope in supported)
+    listed = [it for it in _USUAL_SCOPES if it in (metadata.scopes_supported or _USUAL_SCOPES)]
+    scope = entry.scope or " ".join(["openid", *listed])  # a provider need not list all its scopes
     parameters = {"response_type": "code", "client_id": entry.client_id, "scope": scope}
     if metadata.claims_parameter_supported:  # some providers omit claims unless they are requested
         claims = dict.fromkeys([entry.name, *(rule.claim for rule in entry.grant)])

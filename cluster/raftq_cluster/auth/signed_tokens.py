@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.auth.issuer import (
     MIN_FETCH_INTERVAL_S,
+    RSA_ALGORITHMS,
     Claims,
     Fetch,
     Issuer,
@@ -36,9 +37,7 @@ from raftq_cluster.auth.tokens import Principal
 MAX_CHARS: Final = 8_000  # length limit of a signed token; a longer one fits in no HTTP header
 MAX_TOKENS: Final = 10_000  # size limit of the cache of verified tokens
 # Only asymmetric algorithms, because anyone who can verify a token with a symmetric key could also forge one.
-ALGORITHMS: Final = (
-    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
-)  # fmt: skip
+ALGORITHMS: Final = (*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA")
 # PyJWT's time checks are off, because ``check`` compares the times with the injected clock.
 _OPTIONS: Final[Any] = {
     "require": ["exp", "aud", "iss", "sub"], "verify_exp": False, "verify_nbf": False, "verify_iat": False,
@@ -138,13 +137,7 @@ class SignedTokens:
             issuer = self.issuers[unverified["payload"]["iss"]]
         except (jwt.PyJWTError, KeyError, TypeError):
             return None
-        try:
-            key = issuer.key(str(unverified["header"].get("kid", "")))
-        except ProviderUnavailableError:
-            self._refresh_needed.set()
-            raise
-        if key is None:
-            raise TokenRefusedError(f"{issuer.host} does not have the key that signed this token")
+        key = self._key_of(issuer, unverified["header"])
         entry = issuer.entry
         try:
             claims = jwt.decode(
@@ -170,6 +163,19 @@ class SignedTokens:
             note = " (its email is not verified)" if principal.claims != claims else ""
             raise TokenRefusedError(f"no grant in the tokens file matches {principal.name}{note}")
         return VerifiedToken(entry.url, claims, expires_at + LEEWAY_S, key)
+
+    def _key_of(self, issuer: Issuer, header: dict[str, Any]) -> Any:
+        """Return the key that a token's header names. Raises as :meth:`check` does."""
+        if header.get("alg") not in ALGORITHMS:
+            raise TokenRefusedError(f"the algorithm of this token of {issuer.host} is not valid")
+        try:
+            key = issuer.key(str(header.get("kid", "")), header["alg"])
+        except ProviderUnavailableError:
+            self._refresh_needed.set()
+            raise
+        if key is None:
+            raise TokenRefusedError(f"{issuer.host} does not have the key that signed this token")
+        return key
 
     def find(self, digest: str) -> Principal | None:
         """Return the owner of a cached, valid token, with the permissions that the current tokens file grants."""

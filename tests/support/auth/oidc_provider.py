@@ -40,6 +40,8 @@ class SignOn:
             "email_verified": True,
             "groups": ["mailers"],
         }
+        self.keys: list[dict[str, Any]] = []
+        """The keys that it publishes after its signing key."""
         self.refuses = ""
         self.secret = ""
         """The secret that its clients must send to the token endpoint."""
@@ -50,13 +52,16 @@ class SignOn:
 
     def change_key(self, number: str) -> None:
         self.number = number
-        self.key = ec.generate_private_key(ec.SECP256R1())
+        private = ec.generate_private_key(ec.SECP256R1())
+        self.key = jwt.PyJWK(ECAlgorithm.to_jwk(private, as_dict=True))
 
-    def token(self, **claims: Any) -> str:
+    def token(self, key: jwt.PyJWK | None = None, /, **claims: Any) -> str:
+        """Sign a token. PyJWT 2.16 warns about a key that is no ``PyJWK``: see ``_warn_raw_key`` in its api_jws.py."""
+        key = key or self.key
         payload = {"iss": self.url, "aud": "raftq", "sub": "17", "exp": self.now_s + LIFE_S}
         payload |= self.claims | claims
         known = {name: value for name, value in payload.items() if value is not None}
-        return jwt.encode(known, self.key, "ES256", {"kid": self.number})
+        return jwt.encode(known, key, key.algorithm_name, {"kid": self.number})
 
     def authorize(self, query: str) -> str:
         """Sign somebody in, and return the redirect URL."""
@@ -88,8 +93,8 @@ class SignOn:
         } | self.about
 
     def _keys(self) -> Mapping[str, Any]:
-        public = ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True)
-        return {"keys": [public | {"kid": self.number, "alg": "ES256"}]}
+        public = ECAlgorithm.to_jwk(self.key.key.public_key(), as_dict=True)
+        return {"keys": [public | {"kid": self.number, "alg": "ES256"}, *self.keys]}
 
     def _exchange(self, form: dict[str, str]) -> Mapping[str, Any]:
         if form.get("client_secret", "") != self.secret:

@@ -167,7 +167,9 @@ async def test_sign_in_survives_provider_outage(tmp_path: Path) -> None:
     [
         ({}, "", {"scope": "openid profile email groups"}),
         ({"scopes_supported": ["openid", "groups"]}, "", {"scope": "openid groups"}),
-        ({}, 'scope = "openid teams"', {"scope": "openid teams"}),
+        # A provider need not list all scopes that it supports (OpenID Connect Discovery 1.0, section 3).
+        ({"scopes_supported": ["email"]}, "", {"scope": "openid email"}),
+        ({"scopes_supported": ["openid"]}, 'scope = "openid teams"', {"scope": "openid teams"}),
         (
             {"claims_parameter_supported": True},
             "",

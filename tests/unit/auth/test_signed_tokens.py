@@ -1,10 +1,13 @@
 """Tokens that a provider has signed: their principals, key rotation, expiry and provider outages."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from jwt.algorithms import HMACAlgorithm, RSAAlgorithm
 from tests.support.auth.oidc_provider import NOW_S, URL, SignOn
 from tests.support.in_process.http_node import serving
 from tests.support.in_process.text_node import serving as serving_text
@@ -130,7 +133,8 @@ async def test_wait_returns_nothing_after_token_expires(provider: SignOn, tmp_pa
 async def test_identify_rejects_wrong_signature_or_issuer(provider: SignOn, tmp_path: Path) -> None:
     store = await store_of(provider, tmp_path)
     said = jwt.decode(provider.token(), options={"verify_signature": False})
-    for key, algorithm in (("", "none"), ("x" * 32, "HS256")):
+    shared = jwt.PyJWK(HMACAlgorithm.to_jwk("x" * 32, as_dict=True))
+    for key, algorithm in (("", "none"), (shared, "HS256")):
         with pytest.raises(TokenRefusedError, match="is not valid"):
             store.identify(jwt.encode(said, key, algorithm, {"kid": "k1"}))
     head, body, _ = provider.token().split(".")
@@ -138,6 +142,33 @@ async def test_identify_rejects_wrong_signature_or_issuer(provider: SignOn, tmp_
         store.identify(f"{head}.{body}.AAAA")
     assert store.identify("a.b.c") is None
     assert store.identify(provider.token(iss="https://other.example.org")) is None
+
+
+async def test_identify_chooses_key_by_id_and_algorithm(provider: SignOn, tmp_path: Path) -> None:
+    """``alg`` is optional, and ``kid`` need not be unique (RFC 7517, 4.4 and 4.5).
+
+    Providers publish such keys: https://github.com/keycloak/keycloak/issues/14794, and with one for encryption,
+    https://github.com/opensearch-project/security/issues/4618.
+    """
+    private = rsa.generate_private_key(65_537, 2_048)
+    public = RSAAlgorithm.to_jwk(private.public_key(), as_dict=True) | {"kid": "k1"}
+    secret = RSAAlgorithm.to_jwk(private, as_dict=True)
+    keys = {name: jwt.PyJWK(secret, name) for name in ("RS256", "RS512", "PS256")}
+    keys["ES256"] = provider.key
+
+    async def accepted(*published: dict[str, Any]) -> set[str]:
+        provider.keys = [*published]
+        store, names = await store_of(provider, tmp_path), set()
+        for name, key in keys.items():
+            with suppress(TokenRefusedError):
+                assert store.identify(provider.token(key))
+                names.add(name)
+        return names
+
+    declared = [public | {"alg": name} for name in ("RS256", "RS512")]
+    assert await accepted(*declared) == {"ES256", "RS256", "RS512"}
+    assert await accepted(public) == await accepted(public | {"alg": None}) == set(keys)
+    assert await accepted(public | {"use": "enc"}) == {"ES256"}
 
 
 async def test_identify_gives_distinct_names_across_providers(
