@@ -4,8 +4,11 @@ Two rules hold after every transaction. The store has each row at most once, and
 ``coverage``). And it takes no row that one of its registered deletions matches, wherever the row comes from.
 """
 
+import sqlite3
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing
+from functools import cache
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -152,11 +155,18 @@ def _chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
     """Split rows into chunks whose lengths are powers of two, so that few different statements are prepared."""
     start, size = 0, _MAX_INSERTED_ROWS
     while size:
-        if start + size <= len(rows):
+        if start + size <= len(rows) and size * len(rows[0]) <= _max_parameters():
             yield rows[start : start + size]
             start += size
         else:
             size //= 2
+
+
+@cache
+def _max_parameters() -> int:
+    """Return SQLite's limit for one statement, which is 999 before version 3.32. Only inserts come close to it."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        return connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 
 
 def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:

@@ -1,6 +1,7 @@
 """When a node writes its history: soon if it is quiet, in large batches if it is busy and a crash loses nothing."""
 
 import asyncio
+import sqlite3
 import sys
 
 import pytest
@@ -70,3 +71,23 @@ async def test_write_stores_every_part_of_a_large_batch(monkeypatch: pytest.Monk
     for letter in "abcdefg":
         await log.end(letter)
     assert (await node.values(), (await node.page()).gaps) == (list("abcdefg"), [])
+
+
+@pytest.mark.asyncio
+async def test_write_respects_the_parameter_limit_of_old_sqlite(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Before 3.32, SQLite allows 999 parameters in a statement: https://www.sqlite.org/limits.html."""
+
+    class Limited(sqlite3.Connection):
+        def __init__(self, *args, **kwargs) -> None:
+            super().__init__(*args, **kwargs)
+            self.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
+
+    monkeypatch.setattr(sqlite3, "connect", Limited)
+    monkeypatch.setattr(store, "_max_parameters", store._max_parameters.__wrapped__)
+    node = Replica(log := Log())
+    for _ in range(64):
+        await log.end("a")
+    await node.history.write()
+    assert set(await node.values()) == {"a"}
