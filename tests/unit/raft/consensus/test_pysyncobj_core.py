@@ -131,3 +131,17 @@ def test_core_append_error_propagates_and_leaves_state_intact(disk):
     owner.sync()
     owner.tick()
     assert owner.applied == [NOOP, b"\0two"]
+
+
+def test_heartbeats_restart_election_timer_after_overtaken_transfer(disk):
+    """A vote request does not clear ``__transferInProgress``: see ``__onMessageReceived`` in PySyncObj's syncobj.py."""
+    owner = Owner(disk)
+    owner.core.set_members(["n2", "n3"], [])
+    owner.core.receive_append("n2", 1, 0, ())
+    owner.core.receive_timeout_now("n2", 1)
+    owner.core.receive_vote_request("n3", 2, 0, 0)
+    for _ in range(3):
+        owner.seconds += 0.5
+        owner.core.receive_append("n3", 2, 0, ())
+        owner.tick()
+    assert (owner.core.leader, owner.asked) == ("n3", [])

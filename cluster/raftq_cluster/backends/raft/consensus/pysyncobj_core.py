@@ -80,6 +80,10 @@ class RaftCore:
         self._syncobj.observe(self._copy_fields)
 
     def _copy_fields(self, state: int, term: int, leader: Any, noop_index: int | None) -> None:
+        if term != self.term:
+            # A transfer ends with its term. If a vote request raises the term, the library keeps this flag, and
+            # heartbeats then no longer restart the election timer.
+            setattr(self._syncobj, FIELDS["transfer_in_progress"], False)
         self.role = ROLES[state]
         self.is_leader = ROLES[state] == LEADER
         self.term = term
