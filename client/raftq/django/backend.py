@@ -260,7 +260,7 @@ class RaftqBackend(BaseTaskBackend):
         reference = TaskReference(
             path=task.module_path,
             enqueued_at=self._now(),
-            priority=task.priority,
+            priority=int(task.priority),  # Django allows 5.0
             queue_name=task.queue_name,
             run_after=task.run_after,
         )
@@ -274,7 +274,7 @@ class RaftqBackend(BaseTaskBackend):
             connections[database].ensure_connection()
             function = function.options(connection=connections[database].connection)
             at = at or _ON_ARRIVAL  # nor must the time in the transaction and the inbox
-        return function.options(at=at, priority=task.priority), job_args
+        return function.options(at=at, priority=reference.priority), job_args
 
     def _queue_of(self, task: Task) -> str:
         name = task.queue_name
@@ -398,7 +398,14 @@ class RaftqBackend(BaseTaskBackend):
             status, errors = TaskResultStatus.FAILED, [_parse_error(text)]
         finished = replace(result, status=status, finished_at=self._now(), errors=errors)
         object.__setattr__(finished, "_return_value", None if errors else returned)
-        task_finished.send_robust(type(self), task_result=finished)
+        send = partial(task_finished.send_robust, type(self), task_result=finished)
+        if errors and error is not None:
+            try:
+                raise error  # noqa: TRY301 - Django's receiver logs the traceback in ``sys.exc_info()``
+            except BaseException:  # noqa: BLE001 - the task may have raised any exception
+                send()
+        else:
+            send()
         close_old_connections()
 
     def _build_result(
