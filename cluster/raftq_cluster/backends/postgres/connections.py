@@ -11,7 +11,7 @@ import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 
 from raftq.wire.passwords import mask_credentials, without_password
-from raftq_cluster.backends.postgres.driver import SET_TIMEOUTS, Connection
+from raftq_cluster.backends.postgres.driver import SET_PARAMETERS, Connection
 from raftq_cluster.config import StartError
 
 # The node's timeout for one SQL statement. If it is reached, the connection is probably lost, or the commit is waiting
@@ -50,7 +50,7 @@ _SET_SESSION: Final = """
 DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
     RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';
 END IF; END $$;
-{set_timeouts}; SET idle_in_transaction_session_timeout = '60s';
+{set_parameters}; SET idle_in_transaction_session_timeout = '60s';
 SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; \
 SET tcp_user_timeout = '30s'
 """
@@ -137,8 +137,8 @@ async def connect_to(database: Database, address: Address) -> Connection:
     timeout_ms = database.server_timeout_ms
     connection = Connection(opened, database.statement_s, timeout_ms, has_session=database.listens)
     if database.listens and database.statement_s is not None:
-        set_timeouts = SET_TIMEOUTS.format(timeout_ms=timeout_ms, is_local=False)
-        await connection.execute(_SET_SESSION.format(pid=pid, set_timeouts=set_timeouts))
+        set_parameters = SET_PARAMETERS.format(timeout_ms=timeout_ms, is_local=False)
+        await connection.execute(_SET_SESSION.format(pid=pid, set_parameters=set_parameters))
     return connection
 
 
