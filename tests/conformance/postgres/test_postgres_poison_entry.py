@@ -16,6 +16,7 @@ from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.poison_entry import Recovery
 from raftq_cluster.backends.postgres import recovery
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.config import StartError
 from raftq_cluster.core import queries
@@ -86,6 +87,26 @@ async def test_recover_keeps_the_other_sql_inserts_of_a_poison_entry(
     async with node_over(database) as node:
         await node.do(put("new"))
         assert await ids_in(node) == {"a", "b", "new"}
+
+
+async def test_recover_prepares_no_named_statement(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default, PgBouncer before 1.24 leaves such a statement in a session that other clients get next.
+
+    See ``max_prepared_statements`` in its manual. Unlike a node, the command does not ask for ``--postgres-poll``.
+    """
+    raise_on_poison_tasks(monkeypatch)
+    message = await poison(database)
+    close, prepared = Connection.close, []
+
+    def note_and_close(connection: Connection) -> None:
+        prepared.extend(connection._prepared)
+        close(connection)
+
+    monkeypatch.setattr(Connection, "close", note_and_close)
+    assert (await run_command_in(message, "--yes")).exit_code == 0
+    assert prepared == []
 
 
 async def test_recover_exports_the_inbox_too_and_leaves_the_log(

@@ -136,7 +136,7 @@ async def connect_to(database: Database, address: Address) -> Connection:
     pid = opened.info.backend_pid
     timeout_ms = database.server_timeout_ms
     connection = Connection(opened, database.statement_s, timeout_ms, has_session=database.listens)
-    if database.listens and database.statement_s is not None:
+    if database.listens:
         set_parameters = SET_PARAMETERS.format(timeout_ms=timeout_ms, is_local=False)
         await connection.execute(_SET_SESSION.format(pid=pid, set_parameters=set_parameters))
     return connection
