@@ -51,3 +51,14 @@ def test_unit_starts_a_cluster_with_the_shipped_settings(tmp_path: Path) -> None
         client = {"RAFTQ_URL": url, "RAFTQ_CA": "ca.pem", "RAFTQ_TOKEN": token.stdout.strip()}
         waited = run_raftq("cluster", "wait", cwd=tmp_path, **client)
         assert waited.returncode == 0, waited.stderr
+
+
+def test_unit_sets_a_home_directory_that_the_node_can_read() -> None:
+    """Without one, the node talks plain text to PostgreSQL, and cannot read ``~/.pgpass``.
+
+    ``ProtectHome=yes`` makes ``/home`` inaccessible (systemd.exec). libpq gives up TLS if it cannot look for
+    ``~/.postgresql/postgresql.crt``: see ``initialize_SSL`` in its ``fe-secure-openssl.c``.
+    """
+    unit = (REPOSITORY / "deploy/raftqd.service").read_text()
+    assert re.findall(r"^Environment=HOME=(.*)", unit, re.MULTILINE) == ["/etc/raftq"]
+    assert "chown -R raftq /etc/raftq" in unit
