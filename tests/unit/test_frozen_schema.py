@@ -10,7 +10,8 @@ from raftq_cluster.backends.postgres.schema import migrations
 
 # The checksum of each migration, by its number.
 FROZEN = {
-    1: "515f12491a1d40852041251af9dd1394c219c858da4cdae234aaacee38e4b674",
+    # In 0.1.0, this migration formatted the random cluster id with MD5. Both versions create the same schema.
+    1: "6fc2dfa97812b3f5aec71cd4ac27a7ba3ae6ff4dc6dcdbbd609487f19171714b",
     2: "56d61377133126a878fa8b37e57b1f2bb570748d14939fe701c6014ab655274e",
 }
 
@@ -24,3 +25,8 @@ def checksum(sql: str) -> str:
 def test_migrations_match_their_frozen_checksums() -> None:
     checksums = {migration.version: checksum(migration.sql) for migration in migrations("raftq")}
     assert checksums == FROZEN
+
+
+def test_migrations_do_not_call_md5() -> None:
+    """A server in FIPS mode refuses that function: https://github.com/ory/hydra/issues/4038."""
+    assert not [it.name for it in migrations("raftq") if "md5" in it.sql.lower()]

@@ -13,7 +13,7 @@ CREATE TABLE raftq.store (
     is_full boolean NOT NULL DEFAULT false,
     full_prefixes text[] NOT NULL DEFAULT '{}'
 );
-INSERT INTO raftq.store VALUES (md5(gen_random_uuid()::text));
+INSERT INTO raftq.store VALUES (replace(gen_random_uuid()::text, '-', ''));
 
 -- Nodes lock these rows, and never change them. Row locks need the UPDATE privilege, so other roles cannot block the
 -- nodes. In contrast, any role can take an advisory lock, and USAGE on the schema is enough for a weak table lock.
