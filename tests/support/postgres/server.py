@@ -53,6 +53,9 @@ UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT, full_prefix
 _numbers = count(1)
 _free: dict[str, list[str]] = {}  # the schemas that can be reused, by the server's DSN
 _control: dict[str, psycopg.Connection[Any]] = {}  # the connection that empties schemas, by server
+# mutmut forks a process for each mutant, which must not inherit a schema that an earlier one has damaged.
+os.register_at_fork(after_in_child=_free.clear)
+os.register_at_fork(after_in_child=_control.clear)
 
 
 def find_binaries() -> Path:
