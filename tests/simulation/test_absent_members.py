@@ -197,6 +197,20 @@ def test_log_for_a_dead_member_counts_as_room_for_new_tasks(run: Run) -> None:
     assert leader.running.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
 
 
+def test_dropped_log_counts_as_room_until_it_is_deleted(run: Run) -> None:
+    stop(run, run.follower())
+    leader = run.leader()
+    leader.disk.resize(leader.disk.used_bytes() + 4 * BACKLOG_BYTES)
+    run.wait(2.0)
+    rooms, log_sizes = [], []
+    for _ in range(3 * BACKLOG_BYTES // VALUE_BYTES):
+        pass_through(run, VALUE_BYTES)
+        rooms.append(leader.running.load().disk_room.size_bytes)
+        log_sizes.append(log_bytes(leader))
+    assert log_sizes[-1] < max(log_sizes) - BACKLOG_BYTES
+    assert max(rooms) - min(rooms) < 1.5 * BACKLOG_BYTES  # the dropped log has twice that size
+
+
 @pytest.mark.parametrize("shortage", ["memory", "disk"])
 def test_limits_for_a_dead_member_do_not_restart_a_snapshot_transfer(
     run: Run, monkeypatch: pytest.MonkeyPatch, shortage: str
