@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from raftq_cluster.backends.api import BanMember, ReplaceMember
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.snapshots.compaction import ABSENT_S, LAGGING_S, CompactionLimits
@@ -230,6 +231,23 @@ def test_limits_for_a_dead_member_do_not_restart_a_snapshot_transfer(
     assert follower.running.applier.index > leader.running.applier.index - 10
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_running_voter_is_replaced_only_after_the_lost_one_has_returned(role: str) -> None:
+    with simulation_environment():
+        run = Run(1).form()
+        cluster, leader = run.cluster, run.leader()
+        lost, follower = (node for node in run.nodes if node is not leader)
+        stop(run, lost)
+        old = leader if role == "leader" else follower
+        cluster.run_as_operator(lambda: cluster.replace(old.name))
+        run.wait(30.0)
+        assert (cluster.member_ids(), cluster.leader) == (["n1", "n2", "n3", "n4"], leader)
+        snapshots_on_return(run, lost)
+        cluster.run_as_operator(lambda: cluster.change(ReplaceMember(old.name, "n4")))
+        run.wait(30.0, lambda: old.is_removed)
+        assert old.is_removed
+
+
 def test_member_that_knows_no_remaining_member_finds_the_cluster_with_join() -> None:
     with simulation_environment():
         run = Run(1).form()
@@ -237,7 +255,9 @@ def test_member_that_knows_no_remaining_member_finds_the_cluster_with_join() -> 
         n1, n2, n3 = run.nodes
         n2.kill("killed")
         run.wait(3.0)
-        cluster.run_as_operator(lambda: cluster.replace("n1"))
+        cluster.run_as_operator(lambda: cluster.replace("n1"))  # adds n4, but cannot remove n1
+        run.wait(10.0)
+        cluster.run_as_operator(lambda: cluster.change(BanMember("n1", undo=False)))
         run.wait(30.0, lambda: n1.is_removed)
         n3.kill("its disk has failed")
         n3.is_damaged = True

@@ -139,6 +139,7 @@ def test_removal_is_checked_against_the_cluster_and_not_a_deposed_leader() -> No
         run = Run(1, 5).form()
         cluster, deposed, removed = run.cluster, run.leader(), run.follower()
         deposed.process.pause()
+        removed.kill("killed")  # a running voter cannot be removed while another is lost
         run.wait(3.0)
         cluster.run_as_operator(lambda: cluster.remove(removed.name))
         run.wait(30.0, lambda: removed.name not in [m.id for m in cluster.raft.committed_members()])

@@ -183,6 +183,18 @@ def test_check_change_allows_removing_dead_but_not_needed_voter() -> None:
     )
 
 
+def test_check_change_rejects_removing_running_voter_while_another_is_lost() -> None:
+    four, n3_is_lost = (*THREE, voter("n4")), view("n2", "n4")
+    assert guard(four, Remove("n2"), n3_is_lost) == (
+        "node n2 is running, but n3 is lost and would miss its removal: first start n3 again, or remove it"
+    )
+    assert guard(four, Remove("n3"), n3_is_lost) == ""
+    assert guard(four, Ban("n2"), n3_is_lost) == ""
+    assert guard(WITH_LEARNER, Remove("n4"), n3_is_lost) == ""
+    assert guard(WITH_LEARNER, Remove("n3"), view("n2", "n3")) == ""
+    assert guard((*four, voter("n5")), Remove("n5"), n3_is_lost) == ""
+
+
 def test_check_change_rejects_promoting_unreachable_learner_into_quorum() -> None:
     two = (voter("n1"), learner("n2"))
     assert "only 1 of the 2 voters" in guard(two, Promote("n2"), view())

@@ -253,6 +253,30 @@ def _check_live_majority(
     )
 
 
+def check_removal(current: Members, node_id: str, view: ClusterView) -> ChangeRefused | None:
+    """Refuse to remove a running voter while another voter is lost.
+
+    The lost voter learns of new members only from those that it knows, so it may need this one when it returns.
+    """
+    lost = voters(current) - view.live - {view.me}
+    if not lost or node_id not in voters(current) - lost:
+        return None
+    return ChangeRefused(
+        "change_refused",
+        f"node {node_id} is running, but {min(lost)} is lost and would miss its removal:"
+        f" first start {min(lost)} again, or remove it",
+        is_retryable=True,
+    )
+
+
+def _check_removed_voter(
+    current: Members, proposed: Members, view: ClusterView
+) -> ChangeRefused | None:
+    # A banned node keeps its row, and so is exempt. Locking out a stolen node cannot wait.
+    removed = voters(current) - {member.id for member in proposed}
+    return check_removal(current, min(removed), view) if removed else None
+
+
 def _check_new_voters_caught_up(
     current: Members, proposed: Members, view: ClusterView
 ) -> ChangeRefused | None:
@@ -269,6 +293,7 @@ _RULES: Final = (
     _check_size_limits,
     _check_leader_stays,
     _check_live_majority,
+    _check_removed_voter,
     _check_new_voters_caught_up,
 )
 

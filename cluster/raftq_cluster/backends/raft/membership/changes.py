@@ -244,7 +244,12 @@ class MembershipChanges:
             self._upgrade.propose(target)
             await self._wait_for_format(target, deadline_s)
         elif request.what in {"remove", "ban"} and request.id == self._member.id:
-            # A leader cannot remove itself. Transfer leadership, so that the retry reaches the next leader.
+            # A leader cannot remove itself. Transfer leadership, so that the retry reaches the next leader. That one
+            # takes all connected voters for live at first, so check here whether one is lost.
+            members, view = self._engine.members, self._cluster_view()
+            refusal = configuration.check_removal(members, request.id, view)
+            if refusal is not None and request.what == "remove":
+                raise RpcError(refusal.code, refusal.detail, is_retryable=refusal.is_retryable)
             await self._transfer("", deadline_s)
             raise RpcError("unavailable", "the leadership has moved")
         else:
