@@ -10,6 +10,8 @@ from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, P
 from raftq.model.docs import DocInsert
 from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
+from raftq.transport.api import UPLOAD_MODE, UploadNeeded
+from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.outcomes import commits
 from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
@@ -114,6 +116,21 @@ async def test_committer_retries_unknown_outcome_unchanged(
     assert cluster.asked == [(2, ""), (2, "k")]
 
 
+@pytest.mark.parametrize("count", [1, 2])
+async def test_committer_neither_splits_nor_gives_up_unknown_outcome_in_full_store(
+    cluster: Cluster, clock: ManualClock, count: int
+) -> None:
+    full = Overloaded("the store is full", code="store_full")
+    cluster.refused["t0"] = [OutcomeUnknown("cut", idempotency_key="k"), full, full]
+    cluster.gate = asyncio.Semaphore(10)
+    committer, outcomes = Committer(cluster, clock, WorkerStats()), []  # type: ignore[arg-type] # the same
+    for number in range(count):
+        committer.submit(Target(f"t{number}", 1), outcomes.append, lease_ends_s=0)
+    await clock.advance(10_000)
+    assert outcomes == [None] * count
+    assert cluster.asked == [(count, ""), *[(count, "k")] * 3]
+
+
 async def test_committer_batches_appends_and_trims_but_no_posts(
     cluster: Cluster, clock: ManualClock
 ) -> None:
@@ -175,3 +192,26 @@ async def test_committer_pipelines_up_to_limit_but_keeps_change_behind_append(
     assert client.modify.call_count == in_flight
     gate.set()
     await asyncio.gather(*sending)
+
+
+@pytest.mark.parametrize(
+    ("changed", "order"), [("other", ["change", "append"]), ("flow", ["append", "change"])]
+)
+async def test_committer_keeps_change_behind_large_append(
+    clock: ManualClock, changed: str, order: list[str]
+) -> None:
+    applied = []
+
+    async def modify(*, appends: list[Append], **_: Any) -> None:
+        if appends and UPLOAD_MODE.get() == "raise":
+            raise UploadNeeded(2**20)
+        await clock.sleep(10 if appends else 0)
+        applied.append("append" if appends else "change")
+
+    client, stats = AsyncMock(modify=modify), WorkerStats()
+    committer = Committer(client, clock, stats, LeaseRenewer(client, 30, clock, stats))
+    committer.submit(Modification(appends=[Append("flow", 1, 0, 1)]), lambda _: None)
+    await clock.advance(1_000)
+    committer.submit(Modification(changes=[Change(id=changed, version=1)]), lambda _: None)
+    await clock.advance(10_000)
+    assert applied == order

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from itertools import repeat
 
 import pytest
 from tests.support.client.workers import Held, serving, until
@@ -223,7 +224,7 @@ async def test_misbehaving_handler_fails_task_but_not_worker(client, other, hand
         {"inserts": ["out"]},
         {"deletes": ["an id"]},
         {"changes": None},
-        {"inserts": (1 / 0 for _ in "a")},
+        {"inserts": map(int, repeat("no number"))},  # raises each time it is read
     ],
 )
 @pytest.mark.asyncio

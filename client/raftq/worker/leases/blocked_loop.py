@@ -13,10 +13,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import RaftqError
+from raftq.errors import OutcomeUnknown, RaftqError
 from raftq.model.tasks import Task
 from raftq.worker.leases import os_threads
-from raftq.worker.leases.leases import Lease, LeaseRenewer
+from raftq.worker.leases.leases import RETRY, Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8
 # The event loop normally renews a lease when half of it is over. If a lease is still not renewed after this fraction of
@@ -95,11 +95,23 @@ class FallbackRenewer:
             len(leases),
             self._advice,
         )
-        async with asyncio.timeout(self._lease_s), self._open_client() as client:
-            held = await _read_held_tasks(client, {lease.task.id: lease.task for lease in leases})
-            if not held:
-                return []
-            return (await client.renew(held, lease=self._lease_s)).renewed
+        known = {lease.task.id: lease.task for lease in leases}
+        async with self._open_client() as client:
+            async with asyncio.timeout(self._lease_s):
+                held = await _read_held_tasks(client, known)
+            return await self._send_renewal(client, held) if held else []
+
+    async def _send_renewal(self, client: AsyncClient, tasks: list[Task]) -> list[Task]:
+        """Retry while the outcome is unknown. Otherwise the worker could miss the new versions, and lose the tasks."""
+        key = ""
+        while True:
+            try:
+                return (await client.renew(tasks, lease=self._lease_s, idempotency_key=key)).renewed
+            except OutcomeUnknown as error:
+                if not self._running.locked():
+                    raise
+                key = error.idempotency_key
+                await client.clock.sleep(RETRY.max_s)
 
 
 async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[Task]:

@@ -287,6 +287,9 @@ class LeaseRenewer:
         """Keep a task's version from changing: pause its renewals, and wait for any renewal or write in progress."""
         with self._lock:
             lease.is_pinned = True
+        await self._wait_for_requests(lease)
+
+    async def _wait_for_requests(self, lease: Lease) -> None:
         while lease.is_in_request or lease.is_in_fallback:
             self._request_done.clear()
             await self._request_done.wait()
@@ -308,9 +311,8 @@ class LeaseRenewer:
         The caller must not have paused the lease's renewals with ``pin``.
         """
         while lease.task.expired_leases != count and not (lease.end_reason or lease.is_cancelled):
-            await self.pin(lease)
+            await self._wait_for_requests(lease)
             self._begin_request([lease])
-            self.unpin(lease)
             # Write in a background task, so that the new version is recorded even if the caller is cancelled.
             writing = self._spawn(self._write_expired_leases(lease, count))
             writing.add_done_callback(partial(self._end_request, [lease]))
@@ -345,10 +347,11 @@ class LeaseRenewer:
         Return whether the request was applied. After a failure, the background write loop stores the header later.
         """
         lease = self._leases.get(task.id)
-        while lease is not None and not lease.end_reason:
-            await self.pin(lease)
+        if lease is None or lease.context.task.claims != task.claims:
+            return False
+        while not lease.end_reason:
+            await self._wait_for_requests(lease)
             self._begin_request([lease])
-            self.unpin(lease)
             lease.channel.change_contents(job_header=job_header)
             write = _write_of(lease)
             try:
@@ -631,9 +634,13 @@ class LeaseRenewer:
         reply, began_s = await self._retry(request, len(batch))
         with self._lock:
             for task in reply.renewed:
-                self._extend(leases[task.id], task, began_s)
+                lease = leases[task.id]
+                old_expiry = lease.expires_at
+                self._extend(lease, task, began_s)
                 if is_renewal:  # the queue's settings may have changed the lease's length
-                    leases[task.id].granted_s = _remaining_s(task)
+                    lease.granted_s = _remaining_s(task)
+                else:  # a write must not postpone the renewal that shortens the lease after an upload
+                    lease.expires_at = min(lease.expires_at, old_expiry)
         for lease in batch:
             lease.check_cancelled()
         changed = []
@@ -669,6 +676,8 @@ class LeaseRenewer:
             task = held.get(lease.task.id)
             if task is None or not lease.follows_changes or self._leases.get(task.id) is not lease:
                 self._mark_lost(lease, "version")
+            elif task.claims > lease.task.claims:  # the response to that claim is still on its way
+                self._mark_lost(lease, "reclaimed")
             # Replace ``lease.task`` with ``task`` if ``task`` has a newer version. Also replace it if the cluster was
             # restored from a backup. A restore shows as a version below the one in ``known_versions``, which was
             # recorded before the read.
