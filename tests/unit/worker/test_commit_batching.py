@@ -1,8 +1,9 @@
 """Commit batching: one request for many tasks, and no task fails because of another."""
 
 import asyncio
+from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import ANY, AsyncMock
 
 import pytest
 
@@ -159,7 +160,7 @@ async def test_committer_omits_result_of_too_large_commit_once(
     assert (len(cluster.asked), error is None) == (2, refusals == 1)
 
 
-async def test_committer_sends_docs_and_depends_unbatched(
+async def test_committer_sends_docs_depends_and_keys_unbatched(
     cluster: Cluster, clock: ManualClock
 ) -> None:
     committer = Committer(cluster, clock, WorkerStats())  # type: ignore[arg-type] # the same
@@ -167,11 +168,12 @@ async def test_committer_sends_docs_and_depends_unbatched(
         Modification(deletes=[Target("a", 1)], doc_inserts=[DocInsert(namespace="/n", key="k")]),
         Modification(deletes=[Target("b", 1)], depends=[Target("c", 1)]),
         Modification(deletes=[Target("d", 1)], inserts=[Insert("/q")]),
+        Modification(deletes=[Target("e", 1)], inserts=[Insert("/q", key="k")]),
     ]
     for _ in alone:
         cluster.gate.release()
     await asyncio.gather(*(commit(committer, parts) for parts in alone))
-    assert [count for count, _ in cluster.asked] == [1, 1, 1]
+    assert [count for count, _ in cluster.asked] == [1, 1, 1, 1]
 
 
 @pytest.mark.parametrize(("changed", "in_flight"), [("other", commits.MAX_IN_FLIGHT), ("flow", 1)])
@@ -215,3 +217,32 @@ async def test_committer_keeps_change_behind_large_append(
     committer.submit(Modification(changes=[Change(id=changed, version=1)]), lambda _: None)
     await clock.advance(10_000)
     assert applied == order
+
+
+@pytest.mark.parametrize(("code", "gives_up"), [("store_full", True), ("too_busy", False)])
+async def test_submit_waiting_gives_up_only_on_full_store_and_after_its_time(
+    clock: ManualClock, code: str, gives_up: bool
+) -> None:
+    client = AsyncMock(modify=AsyncMock(side_effect=(error := Overloaded("no", code=code))))
+    outcomes: list[Exception | None] = []
+    clock.jump(100_000)
+    Committer(client, clock, WorkerStats()).submit_waiting(Modification(), outcomes.append, 10)
+    await clock.advance(9_999)
+    assert outcomes == []
+    await clock.advance(5_001)  # the longest backoff
+    assert outcomes == [error] * gives_up
+
+
+async def test_committer_drops_logs_of_too_large_commit_before_its_result(
+    clock: ManualClock,
+) -> None:
+    client = AsyncMock(modify=AsyncMock(side_effect=[TooLarge("no"), TooLarge("no"), None]))
+    change, delete = Change(id="a", version=1), Delete("b", 1, result=5)
+    others = [Target("c", 1), Delete("d", 1)]
+    parts = Modification(
+        changes=[replace(change, log="line")], deletes=[delete._replace(log="line"), *others]
+    )
+    await commit(Committer(client, clock, WorkerStats()), parts)
+    _, second, third = [call.kwargs for call in client.modify.call_args_list]
+    assert (second["changes"], second["deletes"]) == ([change], [delete, *others])
+    assert third["deletes"] == [delete._replace(result={"omitted": ANY}), *others]

@@ -304,3 +304,4 @@ async def test_write_with_of_an_old_run_writes_nothing_for_the_later_claim(queue
         scene.runs[0].write_with_journal()
         delay.set()
         await scene.finish()
+        assert await scene.runs[0].requests[0] is False

@@ -4,12 +4,14 @@ import asyncio
 import logging
 import subprocess
 import sys
+import threading
 
 import pytest
-from tests.support.client.workers import until
+from tests.support.client.workers import WAIT_TIMEOUT_S, until
 
-from raftq import App, AsyncClient, Insert, Task, Worker
+from raftq import App, AsyncClient, Insert, Task, Unavailable, Worker
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.worker.leases import blocked_loop
 from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats
 
@@ -113,6 +115,45 @@ async def test_renewal_ignores_loss_caused_by_concurrent_fallback():
         leases.end_fallback(taken, newer)
         assert lease.end_reason is None
         assert lease.task == newer[0]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("error", "version"), [(None, 2), (Unavailable("no leader"), 1)])
+async def test_fallback_renewer_wakes_commit_that_waits_for_it(
+    queue, client, clock, monkeypatch, error, version
+):
+    has_begun, is_pinned = threading.Event(), threading.Event()
+
+    def open_client() -> AsyncClient:
+        has_begun.set()
+        is_pinned.wait()
+        return queue.async_client("me")
+
+    leases, lease = await held_lease(client, clock)
+    if error:
+        queue.fail_next("renew", error)
+    clock.jump(LEASE_MS * 3 // 4)
+    monkeypatch.setattr(blocked_loop, "CHECKS_PER_LEASE", 60_000)
+    fallback = blocked_loop.FallbackRenewer(leases, 60, open_client)
+    assert has_begun.wait(WAIT_TIMEOUT_S)  # blocks the event loop
+    pinning = asyncio.create_task(leases.pin(lease))
+    await clock.advance(0)
+    fallback.stop()
+    is_pinned.set()
+    await until(pinning.done)
+    assert lease.task.version == version
+
+
+@pytest.mark.asyncio
+async def test_fallback_renewer_renews_version_and_value_that_loop_has_not_read(
+    queue, client, clock
+):
+    leases, lease = await held_lease(client, clock)
+    await client.modify(changes=[lease.task.change(value="written")])
+    fallback = blocked_loop.FallbackRenewer(leases, 60, lambda: queue.async_client("me"))
+    fallback.stop()
+    (task,) = await fallback._renew([lease])
+    assert (task.version, task.value, task.at - task.modified) == (3, "written", 60_000)
 
 
 async def held_lease(client: AsyncClient, clock: ManualClock):

@@ -1,6 +1,7 @@
 """The retry policy, without I/O."""
 
 import pytest
+from msgspec import UNSET
 
 from raftq import Insert, Modification, Reject, RetryError, Snooze, Target, Task
 from raftq.transport.backoff import Backoff
@@ -110,6 +111,34 @@ def test_retry_or_move_dead_letters_on_last_attempt(error):
     assert (verdict.kind, change.queue, change.delay_ms, change.attempt) == ("moved", "q/err", 0, 3)
 
 
+def test_retry_or_move_keeps_error_and_stop_request_on_last_attempt():
+    verdict = policy(attempts=1).retry_or_move(task(), RetryError("down", stop_worker=True))
+    assert (verdict.kind, verdict.stop_worker, change_in(verdict).err) == ("moved", True, "down")
+
+
+def test_retry_or_move_does_not_count_failures_of_steps():
+    verdict = policy().retry_or_move(task(attempt=9, reason_code="step_failed"), ValueError())
+    assert (verdict.kind, change_in(verdict).attempt) == ("retried", 1)
+
+
+@pytest.mark.parametrize(
+    ("method", "error", "header", "result"),
+    [
+        ("retry_or_move", ValueError("no"), {"of": "t"}, UNSET),
+        ("retry_or_move", Reject("no"), {"of": "t"}, "t: no"),
+        ("give_up", ValueError("no"), {"of": "t"}, "t: no"),
+        ("give_up_unchanged", ValueError("no"), None, UNSET),
+    ],
+)
+def test_retry_policy_stores_header_and_result_for_parent(method, error, header, result):
+    hooks = policy(
+        failed_header=lambda task: {"of": task.id},
+        failed_result=lambda task, error: f"{task.id}: {error}",
+    )
+    change = change_in(getattr(hooks, method)(task(), error))
+    assert (change.job_header, change.result) == (header, result)
+
+
 def test_retry_or_move_uses_queue_of_move_error():
     change = change_in(policy().retry_or_move(task(), Reject("odd", queue="attic")))
     assert (change.queue, change.err, change.attempt, change.delay_ms) == ("attic", "odd", 1, 0)
@@ -185,6 +214,10 @@ def test_before_work_dead_letters_after_consecutive_lease_expiries():
     assert (verdict.kind, change.queue) == ("moved", "q/err")
     assert change.err.startswith("5 consecutive leases expired")
     assert change.err.endswith("last error: last words")
+
+
+def test_before_work_dead_letters_after_one_expiry_with_max_expired_leases_1():
+    assert policy(max_expired_leases=1).before_work(task(expired_leases=1)).kind == "moved"
 
 
 def test_before_work_has_no_limit_with_max_expired_leases_0():
