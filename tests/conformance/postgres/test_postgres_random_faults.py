@@ -49,11 +49,11 @@ SEEDS: Final = int(os.environ.get("TEST_SEEDS", "6"))
 ROUNDS: Final = 15
 FAULTS_PER_ROUND: Final = 12
 # The chance of one more fault at a step. A snapshot has many statements, which would otherwise get most faults.
-FAULT_CHANCES: Final = {".append": 0.6, ".snapshot": 0.15}
+FAULT_CHANCES: Final = {"BEGIN": 0.6, ".append": 0.6, ".snapshot": 0.15}
 MAX_ROWS: Final = 3
 # The statements of a round trip, a load and a snapshot. The others only check a new connection.
 STEP: Final = re.compile(
-    r"\.(append|read|peek|snapshot|check_node|compact|lock)\b|SELECT at|COMMIT"
+    r"\.(append|read|peek|snapshot|check_node|compact|lock)\b|SELECT at|BEGIN|COMMIT"
 )
 
 _log = logging.getLogger(__name__)
@@ -85,17 +85,35 @@ class Run:
         self._observer = observer
         self._random = random
         self._victim = ""
+        self._faults: list[Callable[[], Awaitable[None]]] = []  # the kinds of this round
         self._faults_left = 0
         self._in_transaction: set[Connection] = set()
 
     async def play_round(self) -> None:
         self._victim = self._random.choice(sorted(self.nodes))
+        faults = [
+            self.callers_time_out,
+            self.other_node_writes,
+            self.other_node_stores_snapshot,
+            self.application_inserts,
+            self.log_loses_commits,
+            self.connection_breaks,
+        ]
+        # With few kinds in a round, each pair of them meets more often.
+        self._faults = [
+            self.victim_gets_request,
+            *self._random.choices(faults, [3, 3, 1, 2, 2, 3], k=3),
+        ]
         self._faults_left = FAULTS_PER_ROUND
         _log.warning("the victim is %s", self._victim)
+        victim = self.nodes[self._victim]
+        for request in victim._snapshots.request, victim._inbox.request_sweep:
+            if self._random.random() < 0.3:
+                request()
         await self.victim_gets_request()
         await self._wait_for_victim()
         self._faults_left = 0
-        self.callers.read(self.nodes[self._victim])  # ends after any fault that has begun
+        self.callers.read(victim)  # ends after any fault that has begun
         await self._wait_for_victim()
         self.callers.check()
 
@@ -110,12 +128,12 @@ class Run:
         """Wrap ``Connection.fetch`` or ``Connection.execute``."""
 
         async def wrapped(connection: Connection, sql: str, *values: Any) -> Any:
-            if sql.startswith("BEGIN"):
-                self._in_transaction.add(connection)
             if not (step := STEP.search(sql)):
                 return await statement(connection, sql, *values)
             await self._strike(connection, "before", step[0])
-            if sql == "COMMIT":
+            if step[0] == "BEGIN":
+                self._in_transaction.add(connection)
+            elif step[0] == "COMMIT":
                 self._observer.update()
             result = await statement(connection, sql, *values)
             await self._strike(connection, "after", step[0])
@@ -124,23 +142,13 @@ class Run:
         return wrapped
 
     async def _strike(self, connection: Connection, when: str, step: str) -> None:
-        faults = {
-            self.victim_gets_request: 4,
-            self.victim_wants_snapshot: 1,
-            self.callers_time_out: 2,
-            self.other_node_writes: 3,
-            self.other_node_stores_snapshot: 1,
-            self.application_inserts: 2,
-            self.log_loses_commits: 1,
-            self.connection_breaks: 3,
-        }
         while (
             _node_name.get() == self._victim
             and self._faults_left > 0
             and self._random.random() < FAULT_CHANCES.get(step, 0.4)
         ):
             self._faults_left -= 1
-            (fault,) = self._random.choices([*faults], [*faults.values()])
+            fault = self._random.choice(self._faults)
             _log.warning("%s %s: %s", when, step, fault.__name__)
             try:
                 await fault()
@@ -153,9 +161,6 @@ class Run:
         request = self._random.choice([callers.write, callers.write, callers.claim, callers.read])
         request(self.nodes[self._victim])
 
-    async def victim_wants_snapshot(self) -> None:
-        self.nodes[self._victim]._snapshots.request()
-
     async def callers_time_out(self) -> None:
         self.nodes[self._victim]._fail_overdue(float("inf"))
 
@@ -163,6 +168,7 @@ class Run:
         node = self._other_node()
         for _ in range(self._random.randint(1, MAX_ROWS + 1)):
             await self._random.choice([self.callers.write, self.callers.claim])(node)
+        self.callers.read(self.nodes[self._victim])
 
     async def other_node_stores_snapshot(self) -> None:
         await self.callers.write(node := self._other_node())
@@ -172,6 +178,7 @@ class Run:
 
     async def application_inserts(self) -> None:
         self.callers.insert_by_sql()
+        await self.victim_gets_request()
 
     async def log_loses_commits(self) -> None:
         """End the open transactions. The other connections stay open, as they do behind a pooler."""
@@ -221,6 +228,14 @@ async def running_node(
         assert not fatal
 
 
+async def digests_at_one_index(nodes: list[PostgresBackend]) -> set[str]:
+    """Repeat the reads if a node has appended in between, for example to move values to the database."""
+    while True:
+        results = [await node.read(queries.Digest()) for node in nodes]
+        if len({result.index for result in results}) == 1:
+            return {result.value for result in results}
+
+
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
 async def test_backends_keep_their_guarantees_under_random_faults(seed, monkeypatch):
     random = Random(seed)
@@ -241,7 +256,7 @@ async def test_backends_keep_their_guarantees_under_random_faults(seed, monkeypa
             nodes.append(await stack.enter_async_context(running_node("new", database, random)))
             for node in nodes:
                 await run.callers.read(node)
-            digests = {(await node.read(queries.Digest())).value for node in nodes}
+            digests = await digests_at_one_index(nodes)
         run.callers.check()
         assert len(digests) == 1
         assert all(digests)
