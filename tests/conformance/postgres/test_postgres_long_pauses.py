@@ -9,7 +9,7 @@ from tests.support.in_process.node import ManualClock
 from tests.support.in_process.pauses import PAUSE_MS, guarded
 from tests.support.in_process.shard_pair import do, ids_in
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import node_over
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.server import PostgresServer, shared_server
 from tests.support.state_machine.task_table import modify
 
@@ -104,3 +104,17 @@ async def test_now_ms_of_a_lagging_node_passes_its_pause_in_one_step(
         is_resumed.set()
         await lagging.ask(Time())
     assert max(later - earlier for earlier, later in pairwise(seen_ms)) > 5 * LONG_PAUSE_MS
+
+
+async def test_now_ms_does_not_run_ahead_of_the_database(database: Database) -> None:
+    """Otherwise the deadline of an append would be too late, and a stall would not extend the leases."""
+    async with (
+        node_over(database) as reader,
+        node_over(database) as writer,
+        connection_to(database) as person,
+    ):
+        await writer.do(op.Tick())
+        await reader.ask(Time())
+        nodes_ms = max(reader.backend.now_ms(), writer.backend.now_ms())
+        database_s = await person.fetchval("SELECT extract(epoch FROM clock_timestamp())")
+    assert nodes_ms < (database_s + 1) * 1_000
