@@ -137,8 +137,8 @@ async def test_recover_from_a_poison_entry(site: Site, restarts: bool) -> None:
 
     assert site.shell(f"{recover} --export raftq.export")
     with NodeProcess(site.folder / "new") as new:
-        restore = command_in("backup.md", "raftq import raftq.export --url raftq://NEW")
-        assert site.shell(restore.replace("raftq://NEW:7979", new.text_url))
+        restore = command_in("backup.md", "raftq import raftq.export --url")
+        assert site.shell(restore.replace("raftqs://NEW:7979", new.text_url))
         site.has_tasks(TASKS, new)
 
     until(lambda: site.shell(f"{recover} --yes"), "the last heartbeats are old enough")
