@@ -150,6 +150,14 @@ async def test_append_refuses_a_log_without_its_lock(log, person):
         await person.execute("INSERT INTO lock VALUES ('log')")
 
 
+async def test_append_moves_no_values_while_their_table_is_locked(log, person):
+    batch = Batch([], 0)
+    batch.values = {7: b"value"}
+    async with person.transaction():
+        await person.execute("LOCK value IN SHARE MODE")
+        assert await log.connection.append(log.last, batch, None, None) == []
+
+
 async def test_append_dates_a_value_at_its_own_entry(log, person):
     """A snapshot at an earlier index would otherwise mark the value as unused."""
     batch = Batch([], 0)
