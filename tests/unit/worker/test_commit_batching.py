@@ -11,7 +11,7 @@ from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, P
 from raftq.model.docs import DocInsert
 from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
-from raftq.transport.api import UPLOAD_MODE, UploadNeeded
+from raftq.transport.api import UPLOAD_MODE, WAITS_FOR_CAPACITY, UploadNeeded
 from raftq.worker.leases.leases import LeaseRenewer
 from raftq.worker.outcomes import commits
 from raftq.worker.outcomes.commits import Committer
@@ -246,3 +246,28 @@ async def test_committer_drops_logs_of_too_large_commit_before_its_result(
     _, second, third = [call.kwargs for call in client.modify.call_args_list]
     assert (second["changes"], second["deletes"]) == ([change], [delete, *others])
     assert third["deletes"] == [delete._replace(result={"omitted": ANY}), *others]
+
+
+@pytest.mark.parametrize(
+    ("sizes_mib", "requests"), [([0, 0], [2]), ([5, 5], [1, 1]), ([2, 2, 2, 2, 2], [2, 2, 1])]
+)
+async def test_committer_sends_each_commit_once_in_requests_of_limited_size(
+    clock: ManualClock, sizes_mib: list[int], requests: list[int]
+) -> None:
+    sent = []
+
+    async def modify(*, deletes: list[Target], **_: Any) -> None:
+        size_bytes = sum(sizes_mib[int(target.id)] for target in deletes) * 2**20
+        if size_bytes and UPLOAD_MODE.get() == "raise":
+            raise UploadNeeded(size_bytes)
+        assert not WAITS_FOR_CAPACITY.get()
+        sent.append(deletes)
+
+    client, stats = AsyncMock(modify=modify), WorkerStats()
+    committer = Committer(client, clock, stats, LeaseRenewer(client, 30, clock, stats))
+    first, *others = targets = [Target(str(number), 1) for number in range(len(sizes_mib))]
+    await asyncio.gather(
+        *[commit(committer, it) for it in (Modification(deletes=[first]), *others)]
+    )
+    assert [len(deletes) for deletes in sent] == requests
+    assert [target for deletes in sent for target in deletes] == targets
