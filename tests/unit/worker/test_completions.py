@@ -1,6 +1,7 @@
 """A commit names the current version of its own task, and leaves the handler's other operations as they are."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -96,3 +97,8 @@ def test_postpone_resets_only_the_first_claim_of_incompatible_code(claims):
         {"kept": 1},
     )
     assert change.reset_claims == (claims == 1)
+
+
+def test_postpone_commits_the_kept_output():
+    emits = [Mock()]
+    assert postpone(TASK, Snooze(5), emits, is_stopping=False).modification.emits == emits

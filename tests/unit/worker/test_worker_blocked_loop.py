@@ -5,6 +5,8 @@ import logging
 import subprocess
 import sys
 import threading
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, until
@@ -133,6 +135,9 @@ async def test_fallback_renewer_wakes_commit_that_waits_for_it(
     if error:
         queue.fail_next("renew", error)
     clock.jump(LEASE_MS * 3 // 4)
+    # The first time, the event loop has just renewed the lease itself. The thread must go on.
+    begin = Mock(wraps=leases.begin_fallback, side_effect=chain([[]], repeat(DEFAULT)))
+    monkeypatch.setattr(leases, "begin_fallback", begin)
     monkeypatch.setattr(blocked_loop, "CHECKS_PER_LEASE", 60_000)
     fallback = blocked_loop.FallbackRenewer(leases, 60, open_client)
     assert has_begun.wait(WAIT_TIMEOUT_S)  # blocks the event loop

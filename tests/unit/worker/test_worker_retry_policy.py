@@ -5,10 +5,10 @@ from msgspec import UNSET
 
 from raftq import Insert, Modification, Reject, RetryError, Snooze, Target, Task
 from raftq.transport.backoff import Backoff
-from raftq.worker.exceptions import only_error
+from raftq.worker.exceptions import CannotContinue, only_error
 from raftq.worker.outcomes.completions import Completion, release
 from raftq.worker.outcomes.error_text import MAX_ERR_BYTES, format_error
-from raftq.worker.outcomes.retry_policy import RetryPolicy, dead_letter_queue_of
+from raftq.worker.outcomes.retry_policy import RetryPolicy, backoff_of, dead_letter_queue_of
 
 
 def task(**fields: object) -> Task:
@@ -256,3 +256,18 @@ def test_retry_policy_rejects_non_numeric_limits():
 def test_dead_letter_queue_of_rejects_plain_string():
     with pytest.raises(TypeError, match="dead_letter_queue= must be a dict from queues"):
         dead_letter_queue_of("/trouble")
+
+
+def test_after_raise_retries_only_what_retry_if_accepts():
+    picky = policy(retry_if=lambda error: isinstance(error, OSError))
+    kinds = [picky.after_raise(task(), error).kind for error in (OSError(), ValueError())]
+    assert kinds == ["retried", "moved"]
+
+
+def test_move_stores_reason_code_of_error():
+    verdict = policy().after_raise(task(), CannotContinue("too old", "incompatible"))
+    assert change_in(verdict).reason_code == "incompatible"
+
+
+def test_backoff_of_repeats_last_listed_delay():
+    assert [backoff_of(["5s", "1m"]).longest_s(rounds) for rounds in range(3)] == [5, 60, 60]
