@@ -19,7 +19,7 @@ from raftq.wire.codes import CODES
 from raftq.wire.events import MEANINGS
 from raftq.wire.names import MAX_GROUP_BYTES, MAX_QUEUE_BYTES
 from raftq_cluster.config.settings import OPTIONS, Option
-from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
+from raftq_cluster.core.handlers.claim import MAX_CLAIM_BYTES
 from raftq_cluster.core.tables.docs import MAX_EMPTY_SETS
 from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES as MAX_STORED_KEY_BYTES
 from raftq_cluster.core.tables.settings import MAX_PATTERNS, MAX_SQS_QUEUES

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 from unittest import mock
 
-from raftq_cluster.backends.raft.consensus.member import Consensus
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.core.machine import Machine
 from tests.simulation import mutants as simulated

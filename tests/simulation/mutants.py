@@ -16,13 +16,13 @@ from raftq_cluster.backends import claim_index
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.consensus import (
     configuration,
+    consensus,
     log_matching,
-    member,
     pysyncobj_overrides,
 )
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.elections import Elections
-from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.health.disk_space import DiskSpace
@@ -42,13 +42,14 @@ from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
 from raftq_cluster.backends.raft.storage.wal import WriteAheadLog
 from raftq_cluster.backends.raft.values.spiller import Spiller
-from raftq_cluster.core.handlers import dead_lettering, idempotency, job_links
+from raftq_cluster.core.handlers import idempotency
+from raftq_cluster.core.handlers.jobs import dead_lettering, job_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
-from raftq_cluster.core.tables.job_links import JobLinks
+from raftq_cluster.core.tables.indexes.job_links import JobLinks
+from raftq_cluster.core.tables.indexes.timers import Timers
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
 from raftq_cluster.service.pauses import PauseGuard
@@ -94,7 +95,7 @@ def truncate_without_conflict(patch: Any) -> None:
             return verdict
         return verdict._replace(prev_index=append.prev_index, rows=append.rows)
 
-    patch(member, "check_append", trusting)
+    patch(consensus, "check_append", trusting)
 
 
 def count_acks_of_older_terms(patch: Any) -> None:
@@ -104,7 +105,7 @@ def count_acks_of_older_terms(patch: Any) -> None:
 
 def skip_log_consistency_check(patch: Any) -> None:
     original = log_matching.check_append
-    patch(member, "check_append", lambda log, commit, append: original(
+    patch(consensus, "check_append", lambda log, commit, append: original(
         log, commit, append)._replace(verified=log.last_index, next=0))  # fmt: skip
 
 

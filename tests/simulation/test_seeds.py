@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from raftq_cluster.core.tables.rate_tokens import RateLimits
+from raftq_cluster.core.tables.indexes.rate_tokens import RateLimits
 from tests.simulation import scenarios
 from tests.simulation.__main__ import arguments, requested_runs
 from tests.simulation.clients import RECORDED_CLIENTS, BurstProducer

@@ -21,7 +21,7 @@ from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import DAY_MS, Duration, duration_ms
 from raftq.wire.queues import Queue
 from raftq.worker.worker import Worker
-from raftq_cluster.core.tables.rates import WAKE_MS
+from raftq_cluster.core.tables.claim_order.rates import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
 # Between two checks of the queues, except after the first, when most jobs end at once.

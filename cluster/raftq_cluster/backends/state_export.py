@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_import import refuse_while_importing
-from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE
+from raftq_cluster.core.handlers.store.prefix_moves import IMPOSSIBLE
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.prefix_copy import (
     InseparableError,
@@ -38,7 +38,7 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     """Yield the records of the current state, in short lists. Close the generator if you stop early.
 
     If ``prefix`` is given, yield only the records under that name prefix, to move them to another shard. This shard
-    must already refuse clients' writes to the prefix (see ``core/handlers/fencing``).
+    must already refuse clients' writes to the prefix (see ``core/handlers/store/fencing``).
 
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now. Also raised at the end of the export if

@@ -15,7 +15,7 @@ from raftq.wire.worker_names import release_of
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
-from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
 from raftq_cluster.core.rules import TEXT_IN_ANY_LAYOUT
 from raftq_cluster.history import search, store, workflow_list

@@ -1,9 +1,9 @@
 """Track which shard owns each prefix, as far as this node knows.
 
-The shards file gives the first owner. After a move, the row with the highest epoch decides (``core/tables/prefixes``).
-This node reads the rows of its own shard from its state. Other shards report theirs with their status, and before any
-response that follows a change. The knowledge can be out of date, which is safe for a request that names a queue: only
-the owner's state machine executes it.
+The shards file gives the first owner. After a move, the row with the highest epoch decides
+(``core/tables/store/prefixes``). This node reads the rows of its own shard from its state. Other shards report theirs
+with their status, and before any response that follows a change. The knowledge can be out of date, which is safe for a
+request that names a queue: only the owner's state machine executes it.
 
 But "not found" and a merged listing combine what several shards had at different moments, so a hand-over in between
 could hide tasks. Such a response counts only if ``is_unchanged_since`` holds for the time in which it was gathered.
@@ -16,7 +16,7 @@ from typing import Final
 
 from raftq.wire.names import prefix_of
 from raftq_cluster.core.outcomes import NotDone
-from raftq_cluster.core.tables.prefixes import OWNED, RELEASED, PrefixRow, can_match
+from raftq_cluster.core.tables.store.prefixes import OWNED, RELEASED, PrefixRow, can_match
 from raftq_cluster.shards.shard_file import ShardFile
 
 MAX_NAMES: Final = 100_000  # the size of the cache that maps names to shards

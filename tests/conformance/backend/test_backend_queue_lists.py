@@ -7,7 +7,7 @@ from tests.support.state_machine.task_table import claim, configure, modify
 from raftq_cluster.backends.api import FIRST_PAGE, TaskPage
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers import reads
+from raftq_cluster.core.handlers.queries import reads
 from raftq_cluster.core.outcomes import QueueTotals
 
 pytestmark = pytest.mark.asyncio

@@ -13,7 +13,7 @@ from raftq_cluster.__main__ import main
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.uploads import payload_bytes
 from raftq_cluster.backends.values.source import SpillLimits
-from raftq_cluster.core.handlers.uploads import split
+from raftq_cluster.core.handlers.store.uploads import split
 
 PROGRAM: Final = "tests.support.processes.hasty_raftqd"
 POISONED: Final = "POISONED"

@@ -127,7 +127,7 @@ def _add_operation(node: _Package) -> None:
             return configure(state, state.settings.get(operation.queue)._replace(paused=True).operation(""))
     """
     node.after("core/operations", "Proposed", declaration)
-    node.after("core/handlers/queue_settings", "configure", handler)
+    node.after("core/handlers/store/queue_settings", "configure", handler)
     node.update("core/machine", "_HANDLERS", "|= {op.LATER_PAUSE: queue_settings.later_pause}")
     node.wrap(
         "core/routing_keys",

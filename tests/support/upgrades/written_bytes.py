@@ -10,7 +10,7 @@ from raftq.wire.verbs import SPECS
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.codec.snapshots import encode_chunk
-from raftq_cluster.core.handlers import uploads
+from raftq_cluster.core.handlers.store import uploads
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.core.snapshots.export import ExportParts
 from raftq_cluster.service.protocol import requests

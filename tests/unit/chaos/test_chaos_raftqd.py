@@ -7,7 +7,7 @@ import pytest
 from tests.chaos.mutants import MUTANTS, mutated
 from tests.chaos.raftqd import WallClock
 
-from raftq_cluster.backends.raft.consensus.member import Consensus
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 
 
 def test_wall_clock_offset_is_shared_between_processes(tmp_path: Path) -> None:

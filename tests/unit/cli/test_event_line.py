@@ -2,7 +2,7 @@
 
 from raftq.cli.event_line import event_text
 from raftq.wire.events import Event
-from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
+from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
 
 AT_MS = 1_800_000_000_000
 

@@ -10,7 +10,7 @@ from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import with_fields
-from raftq_cluster.core.handlers import uploads
+from raftq_cluster.core.handlers.store import uploads
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.structs import Options

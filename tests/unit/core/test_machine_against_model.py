@@ -13,7 +13,7 @@ from tests.support.state_machine.machine_pair import Pair, apply
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.tables import timers
+from raftq_cluster.core.tables.indexes import timers
 
 FEW_IDS = tuple(f"t{number}" for number in range(8))
 MANY_IDS = tuple(f"t{number}" for number in range(300))

@@ -6,7 +6,7 @@ from typing import get_args, get_origin, get_type_hints
 import pytest
 
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers.reads import HANDLERS
+from raftq_cluster.core.handlers.queries.reads import HANDLERS
 
 QUERIES = [it for it in queries.Query.__subclasses__() if it.__module__ == queries.__name__]
 

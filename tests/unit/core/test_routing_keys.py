@@ -3,7 +3,7 @@
 from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, settle, target
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.fencing import misses_tasks
+from raftq_cluster.core.handlers.store.fencing import misses_tasks
 from raftq_cluster.core.routing_keys import Part, names_in, parts_of
 
 

@@ -10,7 +10,7 @@ from tests.support.state_machine.workflow_table import WorkflowTable
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW
-from raftq_cluster.core.tables.groups import KEPT_TURNS
+from raftq_cluster.core.tables.claim_order.groups import KEPT_TURNS
 
 pytestmark = pytest.mark.slow
 

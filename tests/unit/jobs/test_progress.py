@@ -13,7 +13,7 @@ from raftq import App, Snooze, current_job
 from raftq.jobs.current import MAX_PROGRESS_BYTES
 from raftq.jobs.job_state import PROGRESS
 from raftq.testing import ManualClock, MemoryQueue
-from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
+from raftq_cluster.core.handlers.guards.growth import CHANGE_BYTES_FREE
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)

@@ -13,7 +13,8 @@ from tests.support.virtual.engine_group import EngineGroup
 from tests.support.virtual.raft_operations import drop, put, take
 
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition, PeerPositions
-from raftq_cluster.backends.raft.consensus import log_matching, member
+from raftq_cluster.backends.raft.consensus import consensus as consensus_module
+from raftq_cluster.backends.raft.consensus import log_matching
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.proposals.proposals import LocalProposals
@@ -228,7 +229,7 @@ def send_again_what_may_still_be_applied(patch):
 
 def trust_the_commit_index_of_a_heartbeat(patch):
     judging = log_matching.check_append
-    patch.setattr(member, "check_append", lambda log, commit, append: judging(
+    patch.setattr(consensus_module, "check_append", lambda log, commit, append: judging(
         log, commit, append)._replace(verified=log.last_index, next=0))  # fmt: skip
 
 

@@ -71,7 +71,7 @@ async def test_explain_samples_all_failed_tasks(
     filters: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The newest tasks share an event, and every fourth one a host. Neither explains the error."""
-    monkeypatch.setattr("raftq_cluster.core.tables.sorted_list.MAX_PART", 16)
+    monkeypatch.setattr("raftq_cluster.core.tables.containers.sorted_list.MAX_PART", 16)
     backend = HeldBackend()
     service = Service(backend)
     await service.start()

@@ -8,7 +8,7 @@ from tests.support.state_machine.moves import Cut, cut
 from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.state_import import UNFINISHED
+from raftq_cluster.core.handlers.store.state_import import UNFINISHED
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,7 +11,7 @@ from tests.support.state_machine.task_table import claim, header, modify
 from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.core import features, rules
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.handlers.guards.growth import TASK_BYTES
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits

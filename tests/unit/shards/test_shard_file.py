@@ -4,7 +4,7 @@ import pytest
 from tests.support.in_process.shard_pair import SECRET, file_text, shard_file
 
 from raftq_cluster.config import StartError
-from raftq_cluster.core.tables.prefixes import GONE, OWNED, PrefixRow
+from raftq_cluster.core.tables.store.prefixes import GONE, OWNED, PrefixRow
 from raftq_cluster.shards.owners import Owners
 from raftq_cluster.shards.shard_file import MAX_FILE_BYTES
 

@@ -1,4 +1,4 @@
-"""Find out which features a modification uses, so that ``transaction`` can skip the steps of all others."""
+"""Find out which features a modification uses, so that ``modify`` can skip the steps of all others."""
 
 from msgspec import Struct
 

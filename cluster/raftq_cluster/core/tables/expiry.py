@@ -1,4 +1,4 @@
-"""Track when the tasks of one queue expire. ``handlers/expiry`` removes them.
+"""Track when the tasks of one queue expire. ``handlers/jobs/expiry`` removes them.
 
 A ready task can have a deadline of its own, from its ``expires_ms``. An SQS queue can also have a retention period,
 which applies to its tasks in every state.
@@ -9,7 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 from raftq.wire.names import is_sqs_queue
 from raftq_cluster.core.field_types import expires_from_of, expires_ms_of, moved_at_of
-from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
+from raftq_cluster.core.tables.containers.sorted_list import Deadlines, SortedList
 from raftq_cluster.core.tables.task_fields import SharedFields, Work
 
 

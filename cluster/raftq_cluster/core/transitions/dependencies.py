@@ -1,10 +1,10 @@
-"""Maintain the links from a blocked task to the tasks that it waits for; see ``tables/job_links``."""
+"""Maintain the links from a blocked task to the tasks that it waits for; see ``tables/indexes/job_links``."""
 
 from raftq_cluster.core.field_types import OptionalFields, with_fields
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure
-from raftq_cluster.core.tables.overhead import BLOCKED_BYTES
+from raftq_cluster.core.tables.indexes.job_links import LINK_BYTES, Failure
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.store.overhead import BLOCKED_BYTES
 
 
 def add_links(state: State, task: Task) -> None:

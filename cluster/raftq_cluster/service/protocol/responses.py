@@ -47,7 +47,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.stored_value import Stored, loaded, start_of
-from raftq_cluster.core.tables.error_masks import mask_error
+from raftq_cluster.core.tables.indexes.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.limits import Limits

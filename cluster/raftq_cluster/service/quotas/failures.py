@@ -20,8 +20,8 @@ from msgspec import msgpack
 from raftq.wire.printable import truncated
 from raftq_cluster.backends.api import Load
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.ceilings import exceeded
-from raftq_cluster.core.handlers.growth import Growth
+from raftq_cluster.core.handlers.guards.ceilings import exceeded
+from raftq_cluster.core.handlers.guards.growth import Growth
 from raftq_cluster.core.request_header import Ceilings, StoreLimit
 
 # The size of a text after the cut. It must hold the names of a workflow's refused steps (``raftq.workflows.journal``).

@@ -22,7 +22,7 @@ from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.schedules import check_unambiguous, normalized
 from raftq_cluster.backends.api import FIRST_PAGE
-from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import UNLIMITED
 from raftq_cluster.core.outcomes import Modified, Refused
 from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ

@@ -26,7 +26,7 @@ from raftq.wire.journal.signals import message_value
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
 from raftq_cluster.core import permissions
-from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome, Posted
 from raftq_cluster.core.queries import Statuses

@@ -6,7 +6,7 @@ import pytest
 from tests.support.state_machine.task_table import TaskTable, change, modify
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import demand, reads
+from raftq_cluster.core.handlers.queries import demand, reads
 from raftq_cluster.core.queries import LargestQueues, Queues
 
 MINUTE_MS = 60_000

@@ -14,11 +14,11 @@ from tests.unit.core.handlers.import_states import full
 
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
-from raftq_cluster.core.handlers import state_import
+from raftq_cluster.core.handlers.store import state_import
 from raftq_cluster.core.outcomes import Imported, Refused, TaskRow
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import DOC_SET, QUEUE, READY, WAITING
-from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
+from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
 
 Q: Any = (QUEUE, "/a", 1, False)
 IDS = tuple(f"t{number}" for number in range(10))

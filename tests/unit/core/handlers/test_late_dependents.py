@@ -8,7 +8,7 @@ from tests.support.state_machine.task_table import TaskTable, modify, restricted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.field_types import NEEDS_RESULT, with_fields
-from raftq_cluster.core.handlers import replacements
+from raftq_cluster.core.handlers.jobs import replacements
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.core.tables.idempotency import WINDOW_MS

@@ -6,7 +6,7 @@ from tests.support.state_machine.task_table import TaskTable, change_settings
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import DELETED
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.handlers import expiry
+from raftq_cluster.core.handlers.jobs import expiry
 from raftq_cluster.core.queries import QueueSettings
 from raftq_cluster.core.restore import restore
 

@@ -4,8 +4,8 @@ from tests.support.state_machine.workflow_table import QUEUE, WorkflowTable, del
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.handlers.growth import growth_of
-from raftq_cluster.core.handlers.inbox import MAX_UNREAD_BYTES
+from raftq_cluster.core.handlers.guards.growth import growth_of
+from raftq_cluster.core.handlers.workflows.inbox import MAX_UNREAD_BYTES
 
 
 def signal(name, value=b"1"):

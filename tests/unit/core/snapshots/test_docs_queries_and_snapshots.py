@@ -7,7 +7,7 @@ from tests.support.state_machine.doc_table import NS, DocTable, claim_docs, doc,
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers import reads
+from raftq_cluster.core.handlers.queries import reads
 from raftq_cluster.core.outcomes import DocRow, DocsClaimed, NamespaceStats
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import DOC, DOC_SET

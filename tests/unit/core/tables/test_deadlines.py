@@ -1,6 +1,6 @@
 """Names with times: the earliest is found, and times that have changed leave nothing behind."""
 
-from raftq_cluster.core.tables.sorted_list import Deadlines
+from raftq_cluster.core.tables.containers.sorted_list import Deadlines
 
 
 def test_deadlines_take_due_orders_by_time_then_name() -> None:

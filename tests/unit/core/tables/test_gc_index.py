@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.wire.names import MALFORMED
-from raftq_cluster.core.tables.gc_index import MAX_SCANNED, GcIndex, rotating_slice
+from raftq_cluster.core.tables.indexes.gc_index import MAX_SCANNED, GcIndex, rotating_slice
 
 HOUR_MS = 3_600_000
 

@@ -5,8 +5,8 @@ from tests.support.state_machine.task_table import TaskTable, change, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables import shares
-from raftq_cluster.core.tables.overhead import DEBT_BYTES, Overhead
+from raftq_cluster.core.tables.claim_order import shares
+from raftq_cluster.core.tables.store.overhead import DEBT_BYTES, Overhead
 
 
 def run(table: TaskTable, run_ms: int) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.core.tables.sorted_list import SortedList
+from raftq_cluster.core.tables.containers.sorted_list import SortedList
 
 
 def test_at_finds_members_in_later_parts() -> None:

@@ -5,11 +5,12 @@ from tests.support.state_machine.task_table import TaskTable, modify
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
-from raftq_cluster.core.handlers import workflow_list
-from raftq_cluster.core.handlers.reads import run_query
+from raftq_cluster.core.handlers.queries import workflow_list
+from raftq_cluster.core.handlers.queries.reads import run_query
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables import overhead, sorted_list
-from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL, DROPPED_FIELD
+from raftq_cluster.core.tables.containers import sorted_list
+from raftq_cluster.core.tables.indexes.workflow_index import AWAITS_SIGNAL, DROPPED_FIELD
+from raftq_cluster.core.tables.store import overhead
 
 FIRST = (2**62, "")
 

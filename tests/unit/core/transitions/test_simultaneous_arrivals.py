@@ -10,9 +10,9 @@ from tests.support.state_machine.task_table import TaskTable, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables import timers
+from raftq_cluster.core.tables.claim_order.task_lists import WAITING
+from raftq_cluster.core.tables.indexes import timers
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.task_lists import WAITING
 from raftq_cluster.core.transitions import log_time
 
 TOGETHER = 40

@@ -8,8 +8,8 @@ from math import inf
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.environment import always_eligible
-from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
 # A leadership transfer is aborted if it takes longer than this. ``advance`` adds ``allowance_s`` for slow disks.

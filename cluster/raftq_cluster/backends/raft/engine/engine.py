@@ -21,10 +21,10 @@ from typing import Any, Final
 
 from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
 from raftq_cluster.backends.raft.consensus.log_matching import LostCommitsError
-from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.replication import SnapshotTransfer
 from raftq_cluster.backends.raft.engine import pacing
 from raftq_cluster.backends.raft.engine.api import (

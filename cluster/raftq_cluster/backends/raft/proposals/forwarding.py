@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN
-from raftq_cluster.backends.raft.consensus.member import Consensus
+from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.log_entries import Origin
 from raftq_cluster.backends.raft.messages import (
     ClaimWaits,

@@ -1,0 +1,1 @@
+"""What only the protocols of other queues need."""

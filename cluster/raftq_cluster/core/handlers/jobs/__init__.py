@@ -1,0 +1,1 @@
+"""Keys, dependencies, completions, expiry and dead letters."""

@@ -1,0 +1,1 @@
+"""Answer queries, which change nothing."""

@@ -1,0 +1,1 @@
+"""Operations on settings, and on whole queues, prefixes or stores."""

@@ -1,0 +1,1 @@
+"""Journals, signals, children and output."""

@@ -1,0 +1,1 @@
+"""Which task a claim gets, and when."""

@@ -1,0 +1,1 @@
+"""Find tasks by something other than their id."""
