@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 from tests.checkers.history import DONE
 from tests.simulation.cluster import Cluster

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.backends.raft.messages import AppendEntries, encode
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 from tests.simulation.node import SimNode
 from tests.simulation.simulation import simulation_environment

@@ -34,7 +34,7 @@ PLAIN_TASKS: Final = {
     "net/tls_listener.py": 1,
     "servers/text/session.py": 2,
     "service/access/opa.py": 1,
-    "service/workflows/signals.py": 3,
+    "apis/workflows/signals.py": 3,
     "shards/router.py": 1,
     "shards/server.py": 1,
 }

@@ -13,7 +13,7 @@ from changed_tests import ALWAYS, ROOT, TESTS_BY_PREFIX, choose, main
         ("client/raftq/jobs/serialization/any.py", "tests/unit/jobs/"),
         ("client/raftq/transport/text.py", "tests/unit/client/"),
         ("client/raftq/platforms.py", "tests/unit/test_platforms.py"),
-        ("cluster/raftq_cluster/service/workflows/any.py", "tests/unit/service/"),
+        ("cluster/raftq_cluster/apis/workflows/any.py", "tests/unit/service/"),
         ("cluster/raftq_cluster/backends/raft/storage/wal.py", "tests/unit/raft/"),
         ("cluster/raftq_cluster/backends/api.py", "tests/unit/backends/"),
         ("cluster/raftq_cluster/servers/text/parser.py", "tests/unit/text/"),

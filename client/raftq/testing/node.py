@@ -21,13 +21,13 @@ from raftq.transport.clock import Clock
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq.wire.raw_values import with_raw_values
+from raftq_cluster.apis.verbs import VERBS, Result
+from raftq_cluster.apis.verbs import call as call_verb
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core.operations import Tick
 from raftq_cluster.service import queue_gc
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, Result
-from raftq_cluster.service.verbs import call as call_verb
 
 T = TypeVar("T")
 

@@ -1,7 +1,7 @@
 """The table of verbs: each request that a node serves, with its documents and its HTTP route.
 
 The node's routes, its OpenAPI document and the client's HTTP transport are derived from this table. The text protocol
-calls a verb by its name. ``raftq_cluster.service.verbs`` adds a handler and a shard rule to each verb.
+calls a verb by its name. ``raftq_cluster.apis.verbs`` adds a handler and a shard rule to each verb.
 
 Over HTTP, the document of a POST or PUT request is its body, unless the path has fields such as ``{id}``. The document
 of any other request is its query string and those fields.

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import TypeAlias
 
+from raftq_cluster.apis.shard_rules import in_order_of
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, Done, NotDone, Outcome, Refused, Renewed
-from raftq_cluster.service.shard_rules import in_order_of
 from raftq_cluster.service.waiters import found_nothing
 from raftq_cluster.shards.owners import Owners
 

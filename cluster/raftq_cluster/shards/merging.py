@@ -1,6 +1,6 @@
 """Merge the rows that several shards return for the same query, as the dialects ask them. Pure.
 
-``service/shard_rules.py`` merges the replies to verbs.
+``apis/shard_rules.py`` merges the replies to verbs.
 """
 
 from collections.abc import Iterable
@@ -8,8 +8,8 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any
 
+from raftq_cluster.apis.shard_rules import in_order_of
 from raftq_cluster.core import queries
-from raftq_cluster.service.shard_rules import in_order_of
 
 
 def merge_rows(query: Any, lists: Iterable[Iterable[Any]]) -> list[Any]:

@@ -1,6 +1,6 @@
 """Run an async verb, such as "tasks", or a dry run of "modify", in the shards that can have the data.
 
-The verb's rule (``service/shard_rules.py``) selects the shards and merges their replies. Each of them runs the whole
+The verb's rule (``apis/shard_rules.py``) selects the shards and merges their replies. Each of them runs the whole
 verb itself, because only it knows its events and workers. It applies the permissions of the client's token.
 """
 
@@ -14,6 +14,8 @@ from raftq.wire.diagnosis import ProblemsReply
 from raftq.wire.documents import TasksRequest
 from raftq.wire.events import TaskEventsReply
 from raftq.wire.names import prefix_of
+from raftq_cluster.apis.shard_rules import Forward
+from raftq_cluster.apis.verbs import AsyncVerb, OperationVerb, Result, Verb, call
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.operations import with_header
@@ -23,8 +25,6 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.events.view import EVENTS_GONE
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.shard_rules import Forward
-from raftq_cluster.service.verbs import AsyncVerb, OperationVerb, Result, Verb, call
 from raftq_cluster.shards.owners import IN_TRANSIT
 from raftq_cluster.shards.placement import find_shard
 from raftq_cluster.shards.router import Router

@@ -13,10 +13,10 @@ from tests.support.in_process.http_node import serving
 from raftq.wire.codes import CODES
 from raftq.wire.formats import decode
 from raftq.wire.verbs import VerbSpec
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.servers.http.examples import EXAMPLES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
 from raftq_cluster.servers.http.routes import ROUTES
-from raftq_cluster.service.verbs import VERBS
 
 
 def document() -> Any:

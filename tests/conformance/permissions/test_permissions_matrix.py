@@ -27,6 +27,7 @@ from tests.support.samples import bounded
 from raftq.wire.formats import decode, encode
 from raftq.wire.verbs import SPECS
 from raftq_cluster import dialects
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.permissions import NAMES, Grants, covers
@@ -41,7 +42,6 @@ from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 

@@ -12,10 +12,10 @@ from tests.support.samples import bounded
 
 from raftq.wire.formats import decode, encode
 from raftq.wire.verbs import SPECS
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 CAP: Final = 48_000
 # A request that exceeds the cap by itself is simply refused, so the worst ones are somewhat smaller.

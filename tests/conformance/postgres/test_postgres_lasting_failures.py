@@ -9,12 +9,12 @@ from psycopg.conninfo import make_conninfo
 from tests.support.postgres.nodes import connection_to, node_over, until
 from tests.support.state_machine.task_table import claim, modify
 
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.backends import lasting_failure, readiness
 from raftq_cluster.backends.postgres import maintenance, notifications, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio

@@ -8,8 +8,8 @@ import pytest
 from tests.support.in_process.text_node import serving
 from tests.support.protocols.text_exchanges import steps
 
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.servers.text import batch, limits, parser
-from raftq_cluster.service.verbs import VERBS
 
 DOCS = Path(__file__).parents[3] / "docs"
 DOCUMENT = (DOCS / "text-protocol.md").read_text("utf-8")

@@ -10,9 +10,9 @@ from tests.support.in_process.text_node import Peer, serving
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import decode, encode
 from raftq.wire.text import Reply, ReplyParser, request_with_body
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.verbs import VERBS
 
 
 class Caller:

@@ -10,10 +10,10 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from raftq.wire.verbs import VerbSpec
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.dialects.entroq.routes import CONNECT, REST, ROUTES
 from raftq_cluster.servers.http.routes import ROUTES as V1
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.verbs import VERBS
 from tests.fuzz.json_documents import InvalidOdds, document, to_json
 from tests.fuzz.served import FuzzedNode, ReusedNode, settle
 from tests.fuzz.source import Source

@@ -13,7 +13,7 @@ from tests.support.processes.deployments import OF_THREE
 from raftq import App, AsyncClient, Job, JobFailed
 from raftq.client.sync_client import bridge_of
 from raftq.wire.names import done_queue
-from raftq_cluster.service.jobs.actions import PAGE_TASKS
+from raftq_cluster.apis.jobs.actions import PAGE_TASKS
 
 JOBS = 60
 RUNNING = 3

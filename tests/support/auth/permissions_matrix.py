@@ -53,7 +53,7 @@ ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
 
-# HTTP and the text protocol's ``call``: service/verbs.py
+# HTTP and the text protocol's ``call``: apis/verbs.py
 VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "claim": (
         requires({"queues": ["Q"]}, "claim"),

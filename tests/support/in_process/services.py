@@ -9,10 +9,10 @@ from msgspec import json
 from raftq.model.values import decode_reply
 from raftq.wire.formats import decode, encode
 from raftq.wire.raw_values import with_raw_values
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.shard_pair import joined_shards
 from tests.support.postgres.server import fresh_schema, shared_server

@@ -161,11 +161,11 @@ def _add_verb(wire: _Package, node: _Package) -> None:
     wire.after("queue_settings", "ConfigureReply", document)
     wire.update("verbs", "_ALL", f"+= ({spec},)")
     node.after("service/protocol/requests", "configure_of", builder)
-    node.update("service/verbs", "_ALL", f"+= ({verb},)")
+    node.update("apis/verbs", "_ALL", f"+= ({verb},)")
     node.update("servers/http/examples", "EXAMPLES", "|= {'later_pause': EXAMPLES['resume_group']}")
 
 
 def _add_word(wire: _Package, node: _Package) -> None:
     wire.update("diagnosis", "ReasonCode", "= Literal[ReasonCode, 'later_delayed']")
-    path = node.folder / "service/diagnostics/waiting_reasons.py"
+    path = node.folder / "apis/diagnostics/waiting_reasons.py"
     path.write_text(path.read_text("utf-8").replace('"delayed"', '"later_delayed"'), "utf-8")

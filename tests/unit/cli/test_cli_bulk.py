@@ -7,7 +7,7 @@ from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import Insert
 from raftq.cli import job_actions, progress
-from raftq_cluster.service.jobs import actions, bulk
+from raftq_cluster.apis.jobs import actions, bulk
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from tests.support.in_process.http_node import serving
 from tests.support.processes.node import REPOSITORY
 
 from raftq.wire.diagnosis import Problem, ProblemKind
+from raftq_cluster.apis import verbs
 from raftq_cluster.servers.http import operator_endpoints
-from raftq_cluster.service import verbs
 
 OF_PROMETHEUS: Final = {"instance", "job"}
 PLACEHOLDERS: Final = {"$__rate_interval": "1m", "$queue": ".+", "$cluster": "c"}

@@ -11,11 +11,11 @@ from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ManualClock, http_server, listening, running, text_server
 
 import raftq
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.servers.http import limits as http_limits
 from raftq_cluster.servers.text import limits as text_limits
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.limits import Limits
 
 pytestmark = pytest.mark.asyncio

@@ -11,9 +11,9 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 from tests.support.virtual.engine_group import EngineGroup
 
 from raftq.wire.diagnosis import Problem
+from raftq_cluster.apis.diagnostics.node_problems import node_problems
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockStates
 from raftq_cluster.backends.raft.health.member_status import MemberStatuses
-from raftq_cluster.service.diagnostics.node_problems import node_problems
 
 pytestmark = pytest.mark.asyncio
 

@@ -5,13 +5,13 @@ from typing import Any, Self
 import pytest
 
 from raftq.wire.formats import decode, encode
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 
 
 class House:

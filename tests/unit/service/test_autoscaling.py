@@ -9,9 +9,9 @@ from tests.support.in_process.services import ask
 from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq.wire.queues import QueuesRequest
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 
 POD_SLOTS = 10
 

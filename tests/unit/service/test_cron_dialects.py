@@ -30,7 +30,7 @@ START = datetime(2030, 1, 1, tzinfo=UTC)
 
 def accepting_all():
     """Make nodes accept ambiguous expressions, as version 0.1.0 does."""
-    return mock.patch("raftq_cluster.service.schedules.verbs.check_unambiguous")
+    return mock.patch("raftq_cluster.apis.schedules.check_unambiguous")
 
 
 def app_with(queue: MemoryQueue, schedule: str) -> raftq.App:

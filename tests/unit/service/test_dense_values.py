@@ -15,7 +15,7 @@ from tests.support.in_process.services import ask
 from tests.support.in_process.shard_pair import joined_shards
 
 from raftq.wire.formats import decode
-from raftq_cluster.service.verbs import VERBS, call
+from raftq_cluster.apis.verbs import VERBS, call
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 

@@ -6,9 +6,9 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq.wire.diagnosis import Problem
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import DONE, RETRIED, Event
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.events.failure_runs import WINDOW_MS
 from raftq_cluster.service.events.rates import WorkRates
 from raftq_cluster.service.events.trends import FailingQueue, failing_queues

@@ -23,12 +23,12 @@ from raftq.wire.formats import MalformedError, decode, encode
 from raftq.wire.journal.entries import JournalEntry, Redo, Row, Waits
 from raftq.wire.raw_values import with_raw_values
 from raftq.wire.verbs import SPECS
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 

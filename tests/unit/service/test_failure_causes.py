@@ -10,14 +10,14 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 from raftq.wire.diagnosis import FailureReply, FailureRequest
-from raftq_cluster.backends.values import loading
-from raftq_cluster.core import operations as op
-from raftq_cluster.service.diagnostics import failure_causes
-from raftq_cluster.service.diagnostics.failure_causes import (
+from raftq_cluster.apis.diagnostics import failure_causes
+from raftq_cluster.apis.diagnostics.failure_causes import (
     MAX_VALUE_BYTES,
     explain,
 )
-from raftq_cluster.service.diagnostics.problems import find_problems
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.backends.values import loading
+from raftq_cluster.core import operations as op
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio

@@ -8,11 +8,11 @@ import pytest_asyncio
 from msgspec import UNSET, Raw, json
 
 from raftq.wire.formats import decode
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 

@@ -24,8 +24,8 @@ from tests.support.samples import bounded
 
 from raftq.wire.journal.entries import signal_timeout
 from raftq.wire.workflows import WorkflowsRequest
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 
@@ -192,7 +192,7 @@ async def test_journal_readers_leave_long_journal_to_a_thread() -> None:
 
 
 async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.service.workflows.timelines.MAX_ROWS", 3)
+    monkeypatch.setattr("raftq_cluster.apis.workflows.timelines.MAX_ROWS", 3)
     events = [["signal", "a", 1], ["crashed", 1]] * 5
     commands = [
         *[STEP] * 3,
@@ -209,7 +209,7 @@ async def test_timeline_is_truncated_at_its_budget_of_rows(monkeypatch: pytest.M
 async def test_timeline_omits_only_values_beyond_its_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.service.workflows.timelines.MAX_VALUE_BYTES", 100)
+    monkeypatch.setattr("raftq_cluster.apis.workflows.timelines.MAX_VALUE_BYTES", 100)
     values = ["x" * 60, "y" * 60, True]
     report = await report_of([{"t": 1, "in": [["signal", "a", it] for it in values]}])
     assert [it.value for it in report.signals] == ["x" * 60, "<omitted>", True]
@@ -249,7 +249,7 @@ async def test_post_refuses_value_that_no_workflow_can_decode() -> None:
 async def test_timeline_reads_only_the_beginning_of_an_overlong_journal(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(f"raftq_cluster.service.workflows.actions.{limit}", 5)
+    monkeypatch.setattr(f"raftq_cluster.apis.workflows.actions.{limit}", 5)
     report = await report_of([START | {"worker": "w" * 100_000}] * 9)
     assert (0 < len(report.steps) < 9, report.truncated) == (True, True)
 

@@ -6,9 +6,9 @@ import pytest
 from msgspec import json
 from tests.support.in_process.services import ask, raft
 
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.service.protocol.large_values import decode_large
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 START = {"arguments": {"rows": [{"a": [1]}] * 20_000}, "job_header": {"meta": {}}}

@@ -10,6 +10,7 @@ from tests.support.in_process.held_backend import HeldBackend
 from tests.support.in_process.services import ask, raft
 
 from raftq.wire.codes import CODES
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import Settle
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused
@@ -19,7 +20,6 @@ from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.protocol.requests import Builder
 from raftq_cluster.service.refusals import RETRY_AFTER_MS, Refusal, over_limit, refusal_of
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS
 
 
 @pytest.mark.parametrize(

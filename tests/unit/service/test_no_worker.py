@@ -10,10 +10,10 @@ from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import FUNCTIONS_SUFFIX
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, UNSERVED_MS
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import JOB
-from raftq_cluster.service.diagnostics.problems import find_problems
-from raftq_cluster.service.diagnostics.thresholds import LATE_MS, UNSERVED_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio

@@ -6,8 +6,8 @@ import pytest
 from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import change, claim, modify, target
 
+from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.core import operations as op
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.events import window
 from raftq_cluster.service.events.reader_scheduler import ReaderScheduler
 from raftq_cluster.service.events.view import MAX_SCANS

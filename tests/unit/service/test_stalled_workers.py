@@ -15,11 +15,11 @@ from raftq import App
 from raftq.jobs.scheduling.deploy_sync import record_of
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.jobs import FUNCTION_HEADER
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, STALLED_MS
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.access.authorization import AuthorizedService
-from raftq_cluster.service.diagnostics.problems import find_problems
-from raftq_cluster.service.diagnostics.thresholds import LATE_MS, STALLED_MS
 from raftq_cluster.service.events.tally import MAX_QUEUES
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.service import Service

@@ -12,18 +12,18 @@ from tests.support.in_process.node import RAFT, ManualClock, RunningNode, runnin
 from tests.support.in_process.shard_pair import joined_shards
 
 from raftq.wire.formats import decode, encode
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
-from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import storage
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, call
 
 LIMITS: Final = Limits(max_stored_bytes=2**20)
 LARGE: Final = "x" * 10_000

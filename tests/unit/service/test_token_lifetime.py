@@ -12,11 +12,11 @@ from tests.support.in_process.node import ELSEWHERE, MEMORY, ManualClock, runnin
 
 from raftq.testing.clock import settle
 from raftq.wire.formats import decode, encode
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 

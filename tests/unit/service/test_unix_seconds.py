@@ -12,8 +12,8 @@ from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.documents import TimeMs
 from raftq.wire.schedule_documents import DateMs
 from raftq.wire.verbs import SPECS
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 

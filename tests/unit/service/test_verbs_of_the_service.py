@@ -14,12 +14,12 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 from raftq.wire import documents as wire
 from raftq.wire.formats import decode, encode
 from raftq.wire.verbs import SPECS
+from raftq_cluster.apis.verbs import VERBS, AsyncVerb, OperationVerb, call
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, AsyncVerb, OperationVerb, call
 
 pytestmark = pytest.mark.asyncio
 

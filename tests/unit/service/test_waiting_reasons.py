@@ -8,10 +8,10 @@ from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import change, claim, configure, modify
 
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
+from raftq_cluster.apis.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio

@@ -8,11 +8,11 @@ import pytest
 from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq.wire.workflows import WorkflowsRequest
+from raftq_cluster.apis.workflows import listing
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.workflows import listing
 
 pytestmark = pytest.mark.asyncio
 

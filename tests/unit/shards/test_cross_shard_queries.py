@@ -8,10 +8,10 @@ from tests.support.in_process.shard_pair import client_of, joined_shards, put
 from raftq import Unavailable
 from raftq.wire.diagnosis import ProblemsRequest
 from raftq.wire.events import TaskEventsRequest
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.core import queries
 from raftq_cluster.service.access.authentication import Unauthenticated
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
 

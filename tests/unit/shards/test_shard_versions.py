@@ -8,9 +8,9 @@ from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
 
 from raftq.wire.diagnosis import Problem
+from raftq_cluster.apis.diagnostics.problems import urgency
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified, Posted
-from raftq_cluster.service.diagnostics.problems import urgency
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.wire import pack_outcome

@@ -13,7 +13,7 @@ from raftq.testing.memory import MemoryQueue, node_of
 from raftq.transport import failover
 from raftq.wire.formats import decode, encode
 from raftq.wire.raw_values import with_raw_values
-from raftq_cluster.service.verbs import VERBS
+from raftq_cluster.apis.verbs import VERBS
 
 LARGE_BYTES = 5_000
 LARGE = "x" * LARGE_BYTES

@@ -16,8 +16,8 @@ from tests.workloads.generator import (
     request_type,
 )
 
+from raftq_cluster.apis import verbs
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.service import verbs
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service

@@ -18,6 +18,7 @@ from aiohttp import web
 from raftq.wire.codes import CODES
 from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verbs import VerbSpec
+from raftq_cluster.apis.verbs import VERBS, CompoundVerb, OperationVerb, call
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
@@ -44,7 +45,6 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.protocol.large_values import build, decode_large, render
 from raftq_cluster.service.refusals import INTERNAL, Refusal
-from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
 # The node delays responses while the clients of an access token exceed their quota of unread responses. This is the
 # interval at which it checks the quota again.

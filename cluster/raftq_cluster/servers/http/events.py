@@ -19,12 +19,12 @@ from aiohttp import web
 from raftq.wire.events import Event, EventsRequest
 from raftq.wire.formats import encode
 from raftq.wire.streams import StreamReply, StreamRequest, server_sent_event
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.view import EVENTS_GONE, EventView, cursor_text
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, call
 
 MEDIA_TYPE: Final = "text/event-stream"
 RETRY_MS: Final = 1_000  # how long a client waits before it reconnects

@@ -16,6 +16,7 @@ from raftq.wire.codes import CODES
 from raftq.wire.documents import Document, ProblemDetails, Reply
 from raftq.wire.formats import MEDIA_TYPE, PROBLEM_TYPE
 from raftq.wire.verbs import VerbSpec
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.servers.http.events import MEDIA_TYPE as STREAM
 from raftq_cluster.servers.http.examples import EXAMPLES
 from raftq_cluster.servers.http.requests import (
@@ -25,7 +26,6 @@ from raftq_cluster.servers.http.requests import (
     document_fields,
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
-from raftq_cluster.service.verbs import VERBS
 
 Json: TypeAlias = dict[str, Any]
 

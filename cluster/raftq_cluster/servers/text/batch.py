@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from raftq.wire.documents import Reply
 from raftq.wire.queues import QueuesReply, QueuesRequest
 from raftq.wire.sizes import LARGE_BYTES
+from raftq_cluster.apis import verbs
+from raftq_cluster.apis.verbs import VERBS, OperationVerb
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
@@ -20,14 +22,12 @@ from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.limits import REPLIES_PER_CHUNK
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
 from raftq_cluster.servers.text.replies import AckEnding, Renderer
-from raftq_cluster.service import verbs
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.protocol.large_values import decode_large
 from raftq_cluster.service.refusals import Refusal, over_limit
-from raftq_cluster.service.verbs import VERBS, OperationVerb
 
 MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
 # The longest delay of a ``nack``: ten years, as for every other delay.

@@ -8,7 +8,7 @@ from msgspec import Raw, json
 from raftq.wire.journal import forks, signals
 from raftq.wire.journal.entries import JournalEntry, Redo, TimelineStep, timeline_of
 from raftq.wire.workflows import WorkflowReport
-from raftq_cluster.service.workflows.rules import Logs, is_interrupted, would_time_out
+from raftq_cluster.apis.workflows.rules import Logs, is_interrupted, would_time_out
 
 # The most rows of each kind in a timeline: steps, retries, signals, maps and waits.
 MAX_ROWS: Final = 20_000

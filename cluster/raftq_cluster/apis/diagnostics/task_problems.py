@@ -19,18 +19,18 @@ from raftq.wire.diagnosis import Problem
 from raftq.wire.events import Kind
 from raftq.wire.names import work_queue_of
 from raftq.wire.worker_names import release_of
+from raftq_cluster.apis.diagnostics.error_groups import ErrorGroup, group_errors
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
+from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND
+from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.queries import Failures, Statuses
 from raftq_cluster.core.tables.indexes.error_masks import mask_error
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_errors
-from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
-from raftq_cluster.service.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.service.events.trends import FailingQueue
 from raftq_cluster.service.events.view import MAX_SCANS
-from raftq_cluster.service.workflows.rules import waits_of
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 # The ``limit`` of a ``Failures`` query. A node tracks fewer distinct errors than this, so the query returns them all.

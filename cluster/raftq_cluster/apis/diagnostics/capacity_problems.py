@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
+from raftq_cluster.apis.diagnostics.local_reads import read
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import AllSettings, LargestUses
 from raftq_cluster.core.tables import settings
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import read
 
 WARNING_PERCENT: Final = 80
 MAX_NAMED: Final = 3  # the most queues and namespaces that one problem names

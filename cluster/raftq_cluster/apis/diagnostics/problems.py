@@ -20,25 +20,20 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.names import SCHEDULES_SUFFIX, role_of
 from raftq.wire.worker_names import place_of
-from raftq_cluster.backends.api import Status, WorkerStatus
-from raftq_cluster.core.operations import ANONYMOUS
-from raftq_cluster.core.outcomes import QueueStats
-from raftq_cluster.core.queries import Failures, StuckQueues, Time
-from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics import stalled_workers
-from raftq_cluster.service.diagnostics.capacity_problems import capacity_problems
-from raftq_cluster.service.diagnostics.held_slots import held_slot_problems
-from raftq_cluster.service.diagnostics.local_reads import read
-from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
-from raftq_cluster.service.diagnostics.outcome_problems import outcome_problems
-from raftq_cluster.service.diagnostics.task_problems import MAX_FAILURES, task_problems
-from raftq_cluster.service.diagnostics.thresholds import (
+from raftq_cluster.apis.diagnostics import stalled_workers
+from raftq_cluster.apis.diagnostics.capacity_problems import capacity_problems
+from raftq_cluster.apis.diagnostics.held_slots import held_slot_problems
+from raftq_cluster.apis.diagnostics.local_reads import read
+from raftq_cluster.apis.diagnostics.node_problems import commit_problems, node_problems
+from raftq_cluster.apis.diagnostics.outcome_problems import outcome_problems
+from raftq_cluster.apis.diagnostics.task_problems import MAX_FAILURES, task_problems
+from raftq_cluster.apis.diagnostics.thresholds import (
     BACKLOG_MS,
     LATE_MS,
     MAX_PROBLEMS_PER_KIND,
     UNSERVED_MS,
 )
-from raftq_cluster.service.diagnostics.waiting_reasons import (
+from raftq_cluster.apis.diagnostics.waiting_reasons import (
     and_more,
     is_plain_queue,
     limit_reason,
@@ -51,7 +46,12 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
     unserved_queues,
     worker_reason,
 )
-from raftq_cluster.service.diagnostics.workflow_problems import workflow_problems
+from raftq_cluster.apis.diagnostics.workflow_problems import workflow_problems
+from raftq_cluster.backends.api import Status, WorkerStatus
+from raftq_cluster.core.operations import ANONYMOUS
+from raftq_cluster.core.outcomes import QueueStats
+from raftq_cluster.core.queries import Failures, StuckQueues, Time
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.trends import keeps_growing
 from raftq_cluster.service.refusals import Refusal
 

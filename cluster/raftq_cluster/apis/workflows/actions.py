@@ -25,6 +25,20 @@ from raftq.wire.journal.forks import ForkOf
 from raftq.wire.journal.signals import message_value
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
+from raftq_cluster.apis.workflows import listing
+from raftq_cluster.apis.workflows.rules import (
+    Logs,
+    fork_of,
+    fork_parts,
+    fork_refusal,
+    plan_fork,
+    standing_of,
+    succession,
+    successor_of,
+    waits_of,
+    workflow_document,
+)
+from raftq_cluster.apis.workflows.timelines import add_timeline
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import Operation
@@ -40,20 +54,6 @@ from raftq_cluster.service.protocol.requests import as_run, modify_of
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.workflows import listing
-from raftq_cluster.service.workflows.rules import (
-    Logs,
-    fork_of,
-    fork_parts,
-    fork_refusal,
-    plan_fork,
-    standing_of,
-    succession,
-    successor_of,
-    waits_of,
-    workflow_document,
-)
-from raftq_cluster.service.workflows.timelines import add_timeline
 
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
 """A function ``call(client, name, request)`` that executes an API request, and returns the log index and reply."""

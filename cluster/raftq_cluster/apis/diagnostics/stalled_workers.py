@@ -17,23 +17,23 @@ from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq.wire.printable import printable
-from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import headers_of
-from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.held_slots import exhausted_limits, has_concurrency_limit
-from raftq_cluster.service.diagnostics.local_reads import queue_stats
-from raftq_cluster.service.diagnostics.thresholds import (
+from raftq_cluster.apis.diagnostics.held_slots import exhausted_limits, has_concurrency_limit
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats
+from raftq_cluster.apis.diagnostics.thresholds import (
     MAX_PROBLEMS_PER_KIND,
     MAX_QUEUES,
     PROGRESS_MS,
     STALLED_MS,
 )
-from raftq_cluster.service.diagnostics.waiting_reasons import (
+from raftq_cluster.apis.diagnostics.waiting_reasons import (
     and_more,
     claimed_tasks,
 )
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.permissions import EVERYWHERE, READ
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.protocol.responses import decode_headers
 

@@ -35,6 +35,21 @@ from raftq.wire import (
 from raftq.wire import documents as wire
 from raftq.wire.verbs import SPECS
 from raftq.wire.workflows import WorkflowsRequest
+from raftq_cluster.apis import schedules
+from raftq_cluster.apis import shard_rules as rules
+from raftq_cluster.apis.diagnostics.failure_causes import explain, failure_documents
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.apis.diagnostics.waiting_reasons import group_documents, reason_of
+from raftq_cluster.apis.diagnostics.workflow_reports import (
+    explain_cancellations,
+    explain_children,
+)
+from raftq_cluster.apis.jobs import actions, bulk, listing, streams
+from raftq_cluster.apis.jobs.rerun import rerun
+from raftq_cluster.apis.shard_rules import LOCAL, Forward, Local
+from raftq_cluster.apis.workflows import actions as workflow_actions
+from raftq_cluster.apis.workflows import listing as workflow_listing
+from raftq_cluster.apis.workflows import signals
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
     AddMember,
@@ -54,23 +69,12 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.core.queries import T
 from raftq_cluster.process_memory import wait_any
-from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import streams
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.checks.names import check_group, check_id, check_namespace, check_queue
 from raftq_cluster.service.checks.times import check_times, with_checked_times
-from raftq_cluster.service.diagnostics.failure_causes import explain, failure_documents
-from raftq_cluster.service.diagnostics.problems import find_problems
-from raftq_cluster.service.diagnostics.waiting_reasons import group_documents, reason_of
-from raftq_cluster.service.diagnostics.workflow_reports import (
-    explain_cancellations,
-    explain_children,
-)
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
-from raftq_cluster.service.jobs import actions, bulk, listing
-from raftq_cluster.service.jobs.rerun import rerun
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.large_values import build, has_large_values, render
@@ -81,11 +85,6 @@ from raftq_cluster.service.protocol.long_replies import (
 )
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
-from raftq_cluster.service.schedules import verbs as schedules
-from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
-from raftq_cluster.service.workflows import actions as workflow_actions
-from raftq_cluster.service.workflows import listing as workflow_listing
-from raftq_cluster.service.workflows import signals
 
 Result: TypeAlias = tuple[int, wire.Reply]
 

@@ -14,6 +14,9 @@ from typing import Final, Literal, TypeAlias
 from msgspec import MsgspecError
 
 from raftq.wire.journal.entries import MAX_LISTED, Done, Failed, Waits, decode_raw_entry
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
+from raftq_cluster.apis.diagnostics.thresholds import MAX_GENERATIONS, PROGRESS_MS
+from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.log_records import OUTPUT, records_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
@@ -21,10 +24,7 @@ from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import Logs, Statuses
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
-from raftq_cluster.service.diagnostics.thresholds import MAX_GENERATIONS, PROGRESS_MS
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workflows.rules import waits_of
 
 # The most lookups that one ``ProgressChecker`` makes. A lookup reads one chunk of a journal, or the children of one
 # workflow. Other reads are not counted.

@@ -13,6 +13,15 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import role_of, schedules_queue
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
+from raftq_cluster.apis.diagnostics.stalled_workers import hangs, stall_problem
+from raftq_cluster.apis.diagnostics.task_progress import ProgressChecker, allowed_ms
+from raftq_cluster.apis.diagnostics.thresholds import (
+    MAX_PROBLEMS_PER_KIND,
+    MAX_QUEUES,
+    PROGRESS_MS,
+)
+from raftq_cluster.apis.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.core.field_types import WORKFLOW, is_started, schedule_of
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.permissions import READ
@@ -20,15 +29,6 @@ from raftq_cluster.core.queries import Groups, StuckQueues, Tasks
 from raftq_cluster.core.tables.claim_order.rates import parse_rate
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import queue_stats, read
-from raftq_cluster.service.diagnostics.stalled_workers import hangs, stall_problem
-from raftq_cluster.service.diagnostics.task_progress import ProgressChecker, allowed_ms
-from raftq_cluster.service.diagnostics.thresholds import (
-    MAX_PROBLEMS_PER_KIND,
-    MAX_QUEUES,
-    PROGRESS_MS,
-)
-from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.schedules.runs import task_key
 from raftq_cluster.service.schedules.stored import UNREADABLE, decode_schedule

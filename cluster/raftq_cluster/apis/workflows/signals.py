@@ -23,15 +23,7 @@ from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
 from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply, LogsRequest
-from raftq_cluster.core.outcomes import Modified
-from raftq_cluster.core.request_header import UNLIMITED
-from raftq_cluster.process_memory import wait_any
-from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.protocol.long_replies import compute
-from raftq_cluster.service.protocol.responses import checked
-from raftq_cluster.service.quotas.tenants import Quotas
-from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.workflows.actions import (
+from raftq_cluster.apis.workflows.actions import (
     MAX_READ_BYTES,
     Call,
     Store,
@@ -40,7 +32,15 @@ from raftq_cluster.service.workflows.actions import (
     signal_of,
     size_of,
 )
-from raftq_cluster.service.workflows.rules import fork_of, requeue_refusal, successor_of
+from raftq_cluster.apis.workflows.rules import fork_of, requeue_refusal, successor_of
+from raftq_cluster.core.outcomes import Modified
+from raftq_cluster.core.request_header import UNLIMITED
+from raftq_cluster.process_memory import wait_any
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol.long_replies import compute
+from raftq_cluster.service.protocol.responses import checked
+from raftq_cluster.service.quotas.tenants import Quotas
+from raftq_cluster.service.refusals import Refusal, refusal_of
 
 # If less than this remains of a request's ``wait_ms``, the request reads the journal once, and does not wait.
 _MIN_WAIT_S: Final = 0.01

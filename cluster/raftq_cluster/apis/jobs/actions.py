@@ -33,6 +33,10 @@ from raftq.wire.names import is_done_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.task_logs import LogsRequest
 from raftq.wire.workflows import WorkflowsRequest
+from raftq_cluster.apis.jobs import rules
+from raftq_cluster.apis.jobs.ancestry import MAX_DEPTH, Ancestry
+from raftq_cluster.apis.jobs.listing import ACTIVE, Call, Cursor, Listing, States, filter_of
+from raftq_cluster.apis.jobs.rules import Plan
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden
@@ -46,10 +50,6 @@ from raftq_cluster.service.checks.names import (
     check_key_prefix,
     check_queue,
 )
-from raftq_cluster.service.jobs import rules
-from raftq_cluster.service.jobs.ancestry import MAX_DEPTH, Ancestry
-from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, filter_of
-from raftq_cluster.service.jobs.rules import Plan
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.refusals import Refusal, refusal_of
 

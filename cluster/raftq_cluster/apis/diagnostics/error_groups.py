@@ -13,10 +13,10 @@ from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import quoted
+from raftq_cluster.apis.diagnostics.local_reads import tasks_by_id
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import tasks_by_id
 
 MAX_ERRORS: Final = 200  # only this many of the most frequent errors are grouped
 MAX_LINE_CHARS: Final = 1_000  # the length limit for an error line in a problem report

@@ -13,21 +13,21 @@ from typing import Final, NamedTuple
 
 from raftq.wire.command_line import quoted
 from raftq.wire.diagnosis import Problem
+from raftq_cluster.apis.diagnostics.local_reads import read, tasks_by_id
+from raftq_cluster.apis.diagnostics.thresholds import (
+    MAX_GENERATIONS,
+    MAX_PROBLEMS_PER_KIND,
+    MAX_QUEUES,
+    STUCK_MS,
+)
+from raftq_cluster.apis.diagnostics.waiting_reasons import group_text, settings_command
+from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.core.field_types import OptionalFields, batch_of, is_started
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import Groups, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import read, tasks_by_id
-from raftq_cluster.service.diagnostics.thresholds import (
-    MAX_GENERATIONS,
-    MAX_PROBLEMS_PER_KIND,
-    MAX_QUEUES,
-    STUCK_MS,
-)
-from raftq_cluster.service.diagnostics.waiting_reasons import group_text, settings_command
-from raftq_cluster.service.workflows.rules import waits_of
 
 # For each queue, examine at most this many suspended workflows. The same limit applies to their children, to their
 # grandchildren, and so on.

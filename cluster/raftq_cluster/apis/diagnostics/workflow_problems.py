@@ -26,6 +26,11 @@ from raftq.wire.diagnosis import Problem
 from raftq.wire.job_header import raw_header
 from raftq.wire.journal.entries import StuckReason
 from raftq.wire.names import work_queue_of
+from raftq_cluster.apis.diagnostics.error_groups import long_line
+from raftq_cluster.apis.diagnostics.local_reads import read, tasks_by_id
+from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND, MAX_QUEUES, STUCK_MS
+from raftq_cluster.apis.diagnostics.waiting_reasons import code_mismatch_advice
+from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields, job_header_of, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
@@ -41,12 +46,7 @@ from raftq_cluster.core.queries import (
 from raftq_cluster.core.stored_value import loaded
 from raftq_cluster.core.tables.indexes.workflow_index import DROPPED_FIELD
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.error_groups import long_line
-from raftq_cluster.service.diagnostics.local_reads import read, tasks_by_id
-from raftq_cluster.service.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND, MAX_QUEUES, STUCK_MS
-from raftq_cluster.service.diagnostics.waiting_reasons import code_mismatch_advice
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workflows.rules import waits_of
 
 # At most this many distinct errors are examined, starting with the most frequent.
 MAX_ERRORS: Final = 1_000

@@ -10,13 +10,13 @@ from typing import Final
 
 from raftq.wire.diagnosis import Reason, ReasonRequest
 from raftq.wire.workflows import WorkflowReport, WorkflowsReply
+from raftq_cluster.apis.diagnostics.waiting_reasons import MAX_AWAITED, Explainer
+from raftq_cluster.apis.workflows.actions import Call
+from raftq_cluster.apis.workflows.status import CANCELLING, with_child
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.waiting_reasons import MAX_AWAITED, Explainer
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workflows.actions import Call
-from raftq_cluster.service.workflows.status import CANCELLING, with_child
 
 # A listing of workflows examines at most this many children per workflow. Do not exceed ``MAX_QUICK_READ_IDS``, or the
 # query that reads the children is throttled as a slow query.

@@ -19,7 +19,7 @@ from raftq.wire.events import SeriesReply
 from raftq.wire.history import DeleteReply, SearchReply, SearchRequest, StatsReply
 from raftq.wire.queue_settings import SettingsReply
 from raftq.wire.queues import QueuesReply, QueuesRequest, QueuesTotal
-from raftq_cluster.service.diagnostics.problems import urgency
+from raftq_cluster.apis.diagnostics.problems import urgency
 from raftq_cluster.service.history import add_periods
 
 Merge: TypeAlias = Callable[[Any, Sequence[Any]], Any]

@@ -29,12 +29,12 @@ from raftq.wire.journal.forks import ForkOf, Standing
 from raftq.wire.names import done_queue, is_done_queue, work_queue_of
 from raftq.wire.task_logs import LogPage
 from raftq.wire.workflows import WorkflowReport
+from raftq_cluster.apis.workflows.status import ended_text, status_text
 from raftq_cluster.core.outcomes import StatusRow
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.jobs import ENDED_STATES, arguments_in, fields_of
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.workflows.status import ended_text, status_text
 
 # No worker should claim a forked workflow while its journal is being copied, so the fork is delayed by this long. If
 # the copy is still incomplete after the delay, the worker that claims the fork reports it as interrupted.

@@ -20,6 +20,11 @@ from msgspec import UNSET, json
 from raftq.wire.jobs import is_under, may_be_function
 from raftq.wire.sizes import LISTED_BYTES
 from raftq.wire.workflows import ANY_SIGNAL, WorkflowReport, WorkflowsReply, WorkflowsRequest
+from raftq_cluster.apis.workflows.rules import (
+    archived_document,
+    waits_of,
+    workflow_document,
+)
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.handlers.queries.workflow_list import listed_bytes
@@ -30,11 +35,6 @@ from raftq_cluster.service.protocol.jobs import ENDED_STATES
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.responses import task_document, value_start
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.workflows.rules import (
-    archived_document,
-    waits_of,
-    workflow_document,
-)
 
 Position: TypeAlias = tuple[int, str]
 

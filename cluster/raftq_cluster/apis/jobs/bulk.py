@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from raftq.wire import jobs as api
 from raftq.wire.names import is_done_queue, role_of
+from raftq_cluster.apis.jobs.listing import MAX_PAGES, Call, filter_of, queues_under
 from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -23,7 +24,6 @@ from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.tables.task_state import has_holder
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.names import check_claimant, check_key_prefix, check_queue
-from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, filter_of, queues_under
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 

@@ -16,11 +16,11 @@ from raftq.wire import jobs as api
 from raftq.wire.history import Record, SearchRequest
 from raftq.wire.job_header import ARGUMENT_FIELDS, only_fields, raw_header
 from raftq.wire.names import is_done_queue
+from raftq_cluster.apis.jobs import rules
+from raftq_cluster.apis.jobs.listing import Call
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.names import check_id
-from raftq_cluster.service.jobs import rules
-from raftq_cluster.service.jobs.listing import Call
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.refusals import Refusal

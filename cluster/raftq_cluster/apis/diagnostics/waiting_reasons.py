@@ -32,6 +32,10 @@ from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, role_of
 from raftq.wire.printable import printable
 from raftq.wire.worker_names import host_of
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
+from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
+from raftq_cluster.apis.workflows.rules import waits_of
+from raftq_cluster.apis.workflows.status import CANCELLING, status_text, with_child
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
@@ -45,11 +49,7 @@ from raftq_cluster.core.outcomes import GroupStats, Pause, Plan, QueueStats, Tas
 from raftq_cluster.core.queries import Groups, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.local_reads import queue_stats, read, tasks_by_id
-from raftq_cluster.service.diagnostics.thresholds import UNSERVED_MS
 from raftq_cluster.service.protocol.responses import task_document
-from raftq_cluster.service.workflows.rules import waits_of
-from raftq_cluster.service.workflows.status import CANCELLING, status_text, with_child
 
 # When tasks wait for busy workers, the explanation points to the longest-running task if it has run this long.
 LONG_RUN_MS: Final = 10_000

@@ -21,6 +21,8 @@ from raftq.wire.jobs import NewJobReply, is_under
 from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.schedules import check_unambiguous, normalized
+from raftq_cluster.apis.jobs import rules
+from raftq_cluster.apis.jobs.listing import MAX_PAGES, Call, queues_under
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import UNLIMITED
@@ -30,8 +32,6 @@ from raftq_cluster.core.queries import Time
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.checks.names import check_queue, check_task_key
-from raftq_cluster.service.jobs import rules
-from raftq_cluster.service.jobs.listing import MAX_PAGES, Call, queues_under
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.protocol.requests import with_fingerprint
 from raftq_cluster.service.protocol.responses import checked, task_document
