@@ -21,7 +21,8 @@ from raftq.transport.clock import Clock
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq.wire.raw_values import with_raw_values
-from raftq_cluster.apis.verbs import VERBS, Result
+from raftq_cluster.apis.kinds import Result
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.apis.verbs import call as call_verb
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core.operations import Tick

@@ -9,6 +9,7 @@ claimed the task, and does not lose a run that is due.
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -22,7 +23,9 @@ from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.schedules import check_unambiguous, normalized
 from raftq_cluster.apis.jobs import rules
-from raftq_cluster.apis.jobs.listing import MAX_PAGES, Call, queues_under
+from raftq_cluster.apis.jobs.listing import MAX_PAGES, queues_under
+from raftq_cluster.apis.kinds import AsyncVerb, Call, Verb
+from raftq_cluster.apis.shard_rules import LOCAL
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import UNLIMITED
@@ -402,3 +405,16 @@ def _infos_of(tasks: list[wire.Task]) -> list[api.ScheduleInfo]:
             fields |= {"group": task.group or "", "priority": task.priority, "error": task.err}
             infos.append(api.ScheduleInfo(**fields, created=task.created))
     return infos
+
+
+def schedule_verbs(call: Call) -> tuple[Verb, ...]:
+    """Return the rows of the table of verbs."""
+    return (
+        AsyncVerb("set_schedule", partial(set_schedule, call), LOCAL),
+        AsyncVerb("delete_schedule", partial(delete_schedule, call), LOCAL),
+        AsyncVerb("pause_schedule", partial(pause_or_resume, call), LOCAL),
+        AsyncVerb("resume_schedule", partial(pause_or_resume, call), LOCAL),
+        AsyncVerb("trigger_schedule", partial(trigger_schedule, call), LOCAL),
+        AsyncVerb("schedule", partial(get_schedule, call), LOCAL),
+        AsyncVerb("schedules", partial(list_schedules, call), LOCAL),
+    )

@@ -14,8 +14,9 @@ from raftq.wire.diagnosis import ProblemsReply
 from raftq.wire.documents import TasksRequest
 from raftq.wire.events import TaskEventsReply
 from raftq.wire.names import prefix_of
+from raftq_cluster.apis.kinds import AsyncVerb, OperationVerb, Result, Verb
 from raftq_cluster.apis.shard_rules import Forward
-from raftq_cluster.apis.verbs import AsyncVerb, OperationVerb, Result, Verb, call
+from raftq_cluster.apis.verbs import call
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core.operations import with_header

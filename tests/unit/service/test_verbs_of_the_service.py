@@ -14,7 +14,8 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 from raftq.wire import documents as wire
 from raftq.wire.formats import decode, encode
 from raftq.wire.verbs import SPECS
-from raftq_cluster.apis.verbs import VERBS, AsyncVerb, OperationVerb, call
+from raftq_cluster.apis.kinds import AsyncVerb, OperationVerb
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.limits import Limits

@@ -7,7 +7,6 @@ the same problems. The exception is an isolated node, which cannot tell whether 
 down.
 """
 
-import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
@@ -18,6 +17,7 @@ from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.observability.certificate_expiry import EXPIRED_FOR_PEERS
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.damage import DAMAGE_WARNING
 
 # If a disk sync takes longer than this, the problem is reported as critical, because writes can time out.
 MAX_SLOW_SYNC_MS: Final = 5_000
@@ -27,11 +27,6 @@ RECENT_REPORT_MS: Final = 1_500
 # Broken connections to a node are reported only after it has run this long. Just after its start, its peers may still
 # list it as unreachable.
 STARTING_MS: Final = 5_000
-# The warning about damaged values lists at most this many task ids. The node's log lists every damaged task.
-MAX_LISTED_IDS: Final = 5
-# Matches the text that ``damage_warning`` returns. Nodes exchange warnings as plain text, so the kind of a warning can
-# only be recognized by its wording.
-_DAMAGE_WARNING: Final = re.compile(r"the values of \d+ task\(s\) are damaged")
 
 
 def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
@@ -114,15 +109,6 @@ def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
         )
 
 
-def damage_warning(ids: Sequence[str]) -> str:
-    """Return the warning that a node publishes while the values of these tasks are damaged."""
-    listed = ", ".join(ids[:MAX_LISTED_IDS]) + (", …" if len(ids) > MAX_LISTED_IDS else "")
-    return (
-        f"the values of {len(ids)} task(s) are damaged: {listed}. No reachable node has a copy, so this node does not"
-        ' deliver them; see "A value is damaged" in docs/recovery.md'
-    )
-
-
 def _warning_problems(view: Status) -> Iterator[Problem]:
     """Report each warning once, with the nodes that have it."""
     nodes_with: dict[str, list[str]] = {}
@@ -133,7 +119,7 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
                 if warning != member.outage:
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
-        is_damage = _DAMAGE_WARNING.match(warning)
+        is_damage = DAMAGE_WARNING.match(warning)
         is_critical = is_damage or warning.endswith(EXPIRED_FOR_PEERS)
         yield Problem(
             kind="values_damaged" if is_damage else "node_warning",

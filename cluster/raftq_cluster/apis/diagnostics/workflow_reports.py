@@ -11,7 +11,7 @@ from typing import Final
 from raftq.wire.diagnosis import Reason, ReasonRequest
 from raftq.wire.workflows import WorkflowReport, WorkflowsReply
 from raftq_cluster.apis.diagnostics.waiting_reasons import MAX_AWAITED, Explainer
-from raftq_cluster.apis.workflows.actions import Call
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.apis.workflows.status import CANCELLING, with_child
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Time

@@ -35,8 +35,9 @@ from raftq.wire.task_logs import LogsRequest
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.apis.jobs import rules
 from raftq_cluster.apis.jobs.ancestry import MAX_DEPTH, Ancestry
-from raftq_cluster.apis.jobs.listing import ACTIVE, Call, Cursor, Listing, States, filter_of
+from raftq_cluster.apis.jobs.listing import ACTIVE, Cursor, Listing, States, filter_of
 from raftq_cluster.apis.jobs.rules import Plan
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden

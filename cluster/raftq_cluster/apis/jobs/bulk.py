@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from raftq.wire import jobs as api
 from raftq.wire.names import is_done_queue, role_of
-from raftq_cluster.apis.jobs.listing import MAX_PAGES, Call, filter_of, queues_under
+from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of, queues_under
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

@@ -9,7 +9,7 @@ and ``before`` when they are cancelled or requeued.
 Every page looks up the queues again, because queues can appear and disappear.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -21,6 +21,7 @@ from raftq.wire import jobs as api
 from raftq.wire.diagnosis import MAX_FAILURES, FailuresRequest
 from raftq.wire.names import queues_of, role_of
 from raftq.wire.queues import Queue, QueuesRequest
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import permissions
@@ -33,8 +34,6 @@ from raftq_cluster.service.protocol.jobs import data_bytes
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
-Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
-"""A function ``call(client, name, request)`` that executes an API request, and returns the log index and reply."""
 States: TypeAlias = Sequence[wire.JobState]
 
 MAX_QUEUES: Final = wire.MAX_LISTED_NAMES  # the most queues that a path may select

@@ -17,7 +17,7 @@ from raftq.wire.history import Record, SearchRequest
 from raftq.wire.job_header import ARGUMENT_FIELDS, only_fields, raw_header
 from raftq.wire.names import is_done_queue
 from raftq_cluster.apis.jobs import rules
-from raftq_cluster.apis.jobs.listing import Call
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.names import check_id

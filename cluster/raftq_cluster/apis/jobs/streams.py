@@ -4,17 +4,12 @@ This is built on the ``logs`` request, which finds the shard, checks the permiss
 is a position in the task's replicated output log, so it is valid on every node.
 """
 
-from collections.abc import Awaitable, Callable
-from typing import Any
-
-from raftq.wire.documents import Document
 from raftq.wire.events import TaskEventsRequest
 from raftq.wire.streams import StreamEvent, StreamReply, StreamRequest
 from raftq.wire.task_logs import LogsRequest
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
-
-Call = Callable[[ServiceApi, str, Document], Awaitable[tuple[int, Any]]]
 
 
 async def read(call: Call, service: ServiceApi, document: StreamRequest) -> tuple[int, StreamReply]:

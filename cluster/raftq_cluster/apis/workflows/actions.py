@@ -9,11 +9,11 @@ Journals are written by clients, and so are not trusted. Always read them throug
 """
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import UNSET, Raw, Struct, json
 
@@ -25,6 +25,7 @@ from raftq.wire.journal.forks import ForkOf
 from raftq.wire.journal.signals import message_value
 from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.task_logs import LogPage, LogsRequest
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.apis.workflows import listing
 from raftq_cluster.apis.workflows.rules import (
     Logs,
@@ -54,9 +55,6 @@ from raftq_cluster.service.protocol.requests import as_run, modify_of
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.protocol.task_logs import check_payload_nesting
 from raftq_cluster.service.refusals import Refusal, refusal_of
-
-Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
-"""A function ``call(client, name, request)`` that executes an API request, and returns the log index and reply."""
 
 MAX_TRIES: Final = 20  # how often a fork is tried if the original workflow keeps changing
 _ID_BYTES: Final = 10

@@ -23,9 +23,9 @@ from raftq.wire.journal.forks import MAX_PREDECESSORS
 from raftq.wire.journal.signals import SignalLog, received, settle
 from raftq.wire.names import work_queue_of
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply, LogsRequest
+from raftq_cluster.apis.kinds import Call
 from raftq_cluster.apis.workflows.actions import (
     MAX_READ_BYTES,
-    Call,
     Store,
     delivery_reply,
     refuse_if_fork_is_needed,

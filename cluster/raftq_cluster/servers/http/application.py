@@ -18,7 +18,8 @@ from aiohttp import web
 from raftq.wire.codes import CODES
 from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verbs import VerbSpec
-from raftq_cluster.apis.verbs import VERBS, CompoundVerb, OperationVerb, call
+from raftq_cluster.apis.kinds import CompoundVerb, OperationVerb
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard

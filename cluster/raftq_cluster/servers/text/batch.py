@@ -14,7 +14,8 @@ from raftq.wire.documents import Reply
 from raftq.wire.queues import QueuesReply, QueuesRequest
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.apis import verbs
-from raftq_cluster.apis.verbs import VERBS, OperationVerb
+from raftq_cluster.apis.kinds import OperationVerb, Verb
+from raftq_cluster.apis.verbs import VERBS
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
@@ -238,7 +239,7 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
         batch.reply_specs.append(reply_spec)
 
 
-async def _call_large(service: ServiceApi, verb: verbs.Verb, body: bytes) -> tuple[int, Reply]:
+async def _call_large(service: ServiceApi, verb: Verb, body: bytes) -> tuple[int, Reply]:
     document = await decode_large(service, body, verb.request)
     return await verbs.call(service, verb, document, is_large=True)
 
