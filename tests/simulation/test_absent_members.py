@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from raftq_cluster.backends.api import BanMember, ReplaceMember
+from raftq_cluster.backends.member_changes import BanMember, ReplaceMember
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.backends.raft.snapshots.compaction import ABSENT_S, LAGGING_S, CompactionLimits

@@ -31,6 +31,7 @@ from raftq.workflows.loop import BodyLoop, OrderedFuture
 from raftq.workflows.matching import describe, is_optional
 
 CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as child tasks
+INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")  # the commands that insert a task
 
 # Decodes the result of a step or child. Its arguments are the JSON value, the value's metadata, and a ``Memo``, which
 # stores the validated value for later replays.

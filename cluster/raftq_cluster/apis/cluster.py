@@ -6,7 +6,7 @@ from typing import Any, Final
 from raftq.wire import membership, verification
 from raftq_cluster.apis.kinds import AsyncVerb, Result, Verb
 from raftq_cluster.apis.shard_rules import LOCAL
-from raftq_cluster.backends.api import (
+from raftq_cluster.backends.member_changes import (
     AddMember,
     BanMember,
     MemberChange,

@@ -8,23 +8,13 @@ import time
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from raftq_cluster.backends.api import (
-    SAME,
-    BackendError,
-    DigestOf,
-    MemberChange,
-    MemberDigest,
-    MemberStatus,
-    RaiseFormat,
-    Sink,
-    Status,
-    Verification,
-    WarningsOf,
-    WorkersOf,
-)
+from raftq_cluster.backends.api import BackendError, DigestOf, Sink, WarningsOf, WorkersOf
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
+from raftq_cluster.backends.member_changes import MemberChange, RaiseFormat
 from raftq_cluster.backends.segments import pack_segments
+from raftq_cluster.backends.status import MemberStatus, Status
+from raftq_cluster.backends.verification import SAME, MemberDigest, Verification
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import ValueRow
 from raftq_cluster.version import VERSION

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import MsgspecError, msgpack
 
-from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.status import WorkerStatus
 
 # The encoded form is ``(queue_sets, rows)``, with one row per worker. Instead of the worker's queue names, a row has an
 # index into ``queue_sets``.

@@ -29,7 +29,7 @@ from prometheus_client.registry import Collector
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.events import OTHERS, Counts
 from raftq.wire.names import dead_letter_queue, role_of
-from raftq_cluster.backends.api import Load, MemberStatus, Status
+from raftq_cluster.backends.status import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.observability.time_histogram import exposition
 

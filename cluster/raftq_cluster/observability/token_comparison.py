@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from raftq_cluster.backends.api import MemberStatus
+from raftq_cluster.backends.status import MemberStatus
 
 # Copying a file to all nodes takes time. Kubernetes needs up to two minutes to update a Secret in all pods.
 TOLERATED_S: Final = 300.0

@@ -19,7 +19,7 @@ from itertools import accumulate, chain
 from typing import Final
 
 from raftq.wire.worker_names import is_process
-from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.service.lru import Lru
 

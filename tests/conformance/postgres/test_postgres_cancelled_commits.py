@@ -17,7 +17,8 @@ from tests.support.postgres.server import FAST, PostgresServer, fresh_schema
 from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends import readiness
-from raftq_cluster.backends.api import BackendError, RaiseFormat
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.member_changes import RaiseFormat
 from raftq_cluster.backends.postgres import backend
 from raftq_cluster.backends.postgres.connections import Database, connect
 from raftq_cluster.backends.postgres.driver import Connection

@@ -9,7 +9,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from tests.support.in_process.http_node import samples_of
 
 from raftq.wire.events import OTHERS
-from raftq_cluster.backends.api import Load, MemberStatus, Status
+from raftq_cluster.backends.status import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.observability.metrics import (
     MAX_QUEUES_SHOWN,

@@ -7,7 +7,7 @@ from raftq.testing import InMemoryApp
 from raftq.transport.backoff import Backoff
 from raftq.worker.outcomes import commits
 from raftq.workflows import journal
-from raftq_cluster.backends.api import NO_LIMIT, NodeLimit
+from raftq_cluster.backends.status import NO_LIMIT, NodeLimit
 from raftq_cluster.service.limits import Limits
 
 MIB = 2**20

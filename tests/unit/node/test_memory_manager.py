@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftq_cluster.backends.api import Load
+from raftq_cluster.backends.status import Load
 from raftq_cluster.process_memory import CHECK_INTERVAL_S, MemoryManager, trim_memory, wait_any
 from raftq_cluster.process_memory import MIN_FREED_BYTES as PART
 

@@ -1,6 +1,6 @@
 """The warning about nodes whose tokens differ."""
 
-from raftq_cluster.backends.api import MemberStatus
+from raftq_cluster.backends.status import MemberStatus
 from raftq_cluster.observability.token_comparison import TOLERATED_S, TokenComparison
 
 

@@ -7,7 +7,8 @@ from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY
 from tests.support.virtual.raft_operations import put
 
-from raftq_cluster.backends.api import BackendError, RaiseFormat
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.member_changes import RaiseFormat
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.rules import NEWEST

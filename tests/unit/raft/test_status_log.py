@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.backends.raft.health.status_log import LEADERLESS_S, StatusLog
+from raftq_cluster.backends.status import MemberStatus
 
 MIB = 1 << 20
 

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.service.authorized_requests import House, ask, refusal
 
 from raftq_cluster.auth.tokens import parse_grants
-from raftq_cluster.backends.api import TransferLeadership
+from raftq_cluster.backends.member_changes import TransferLeadership
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

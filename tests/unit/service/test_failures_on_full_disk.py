@@ -12,7 +12,7 @@ from tests.support.in_process.node import ManualClock, running
 from tests.support.state_machine.task_table import modify
 
 from raftq.workflows.journal import MAX_NAMED_RESULTS, NO_ROOM
-from raftq_cluster.backends.api import NodeLimit
+from raftq_cluster.backends.status import NodeLimit
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.limits import Limits

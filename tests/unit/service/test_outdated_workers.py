@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.service.workers import without_outdated
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import claim, header, modify
 
-from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
+from raftq_cluster.backends.status import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.core import features, rules
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.guards.growth import TASK_BYTES

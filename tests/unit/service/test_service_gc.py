@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from tests.support.state_machine.task_table import START_MS, modify
 
-from raftq_cluster.backends.api import BackendError, ReadResult, Status
+from raftq_cluster.backends.api import BackendError, ReadResult
 from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.backends.status import Status
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.queue_gc import BATCH_SIZE, INTERVAL_S, Collector

@@ -1,6 +1,6 @@
 """The node's tables of workers and statistics are bounded, and evict their least recently used entries."""
 
-from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core import events as ev
 from raftq_cluster.service.events.rates import WorkRates

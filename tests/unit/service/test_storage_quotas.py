@@ -16,7 +16,7 @@ from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import Cap
-from raftq_cluster.backends.api import NodeLimit
+from raftq_cluster.backends.status import NodeLimit
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
 from raftq_cluster.service.limits import Limits

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.apis.diagnostics.local_reads import read
-from raftq_cluster.backends.api import MemberStatus, Status
+from raftq_cluster.backends.status import MemberStatus, Status
 from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import AllSettings, LargestUses

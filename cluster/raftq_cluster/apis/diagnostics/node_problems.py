@@ -14,7 +14,7 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import RECONNECT_ADVICE, Problem
 from raftq.wire.durations import format_duration
-from raftq_cluster.backends.api import MemberStatus, Status
+from raftq_cluster.backends.status import MemberStatus, Status
 from raftq_cluster.observability.certificate_expiry import EXPIRED_FOR_PEERS
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.damage import DAMAGE_WARNING

@@ -47,7 +47,7 @@ from raftq_cluster.apis.diagnostics.waiting_reasons import (
     worker_reason,
 )
 from raftq_cluster.apis.diagnostics.workflow_problems import workflow_problems
-from raftq_cluster.backends.api import Status, WorkerStatus
+from raftq_cluster.backends.status import Status, WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Failures, StuckQueues, Time

@@ -36,7 +36,7 @@ from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_
 from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
 from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.apis.workflows.status import CANCELLING, status_text, with_child
-from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
     WORKFLOW,

@@ -17,21 +17,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol, cast
 from uuid import UUID, uuid4
 
-from raftq_cluster.backends.api import (
-    NO_LIMIT,
-    DigestOf,
-    MemberStatus,
-    NodeLimit,
-    WarningsOf,
-    WorkersOf,
-    WorkerStatus,
-)
+from raftq_cluster.backends.api import DigestOf, WarningsOf, WorkersOf
 from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
 from raftq_cluster.backends.postgres.hash_check import Applied, HashCheck
 from raftq_cluster.backends.postgres.log_connection import START
 from raftq_cluster.backends.postgres.primary import Primary
+from raftq_cluster.backends.status import NO_LIMIT, MemberStatus, NodeLimit, WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.config import StartError
 from raftq_cluster.version import VERSION

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from raftq_cluster.backends.api import PENDING, MemberDigest
+from raftq_cluster.backends.verification import PENDING, MemberDigest
 from raftq_cluster.process_memory import wait_any
 
 REPORT_S: Final = 1.0  # how long a request waits for a pending digest

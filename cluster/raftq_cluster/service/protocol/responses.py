@@ -14,7 +14,8 @@ from raftq.wire.queue_settings import ConfigureReply, Settings
 from raftq.wire.queues import Queue
 from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verification import MemberDigest, VerifyReply
-from raftq_cluster.backends.api import Status, Verification
+from raftq_cluster.backends.status import Status
+from raftq_cluster.backends.verification import Verification
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
     OptionalFields,

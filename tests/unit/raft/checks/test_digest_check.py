@@ -9,18 +9,12 @@ from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY, RaftNode
 from tests.support.virtual.raft_operations import drop, put
 
-from raftq_cluster.backends.api import (
-    DIFFERENT,
-    NONE,
-    PENDING,
-    SAME,
-    SILENT,
-    BackendError,
-)
+from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.checks import digest_check
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
 from raftq_cluster.backends.raft.storage.data_dir import DIVERGED_REPORT_NAME
+from raftq_cluster.backends.verification import DIFFERENT, NONE, PENDING, SAME, SILENT
 from raftq_cluster.core.operations import Verify
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots import digest

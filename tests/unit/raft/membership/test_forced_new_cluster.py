@@ -9,7 +9,7 @@ from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY
 from tests.support.virtual.raft_operations import put
 
-from raftq_cluster.backends.api import BanMember
+from raftq_cluster.backends.member_changes import BanMember
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Standalone
 from raftq_cluster.backends.raft.node import node

@@ -8,9 +8,9 @@ from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put
 
 from raftq.cli.invocation import TIMEOUT_S
-from raftq_cluster.backends.api import (
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.member_changes import (
     AddMember,
-    BackendError,
     BanMember,
     MemberChange,
     PromoteMember,

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq_cluster.backends.api import RemoveMember
+from raftq_cluster.backends.member_changes import RemoveMember
 from raftq_cluster.backends.raft.engine.rpc import RpcError
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership import admin

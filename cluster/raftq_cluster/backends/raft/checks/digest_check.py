@@ -15,16 +15,6 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftq_cluster.backends.api import (
-    DAMAGED,
-    DIFFERENT,
-    NONE,
-    PENDING,
-    SAME,
-    SILENT,
-    MemberDigest,
-    Verification,
-)
 from raftq_cluster.backends.raft.checks.divergence import (
     AGREES,
     DIVERGED,
@@ -36,6 +26,16 @@ from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.values.loading import ValueLoader
+from raftq_cluster.backends.verification import (
+    DAMAGED,
+    DIFFERENT,
+    NONE,
+    PENDING,
+    SAME,
+    SILENT,
+    MemberDigest,
+    Verification,
+)
 from raftq_cluster.background import start_task
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.digest import IncrementalDigest

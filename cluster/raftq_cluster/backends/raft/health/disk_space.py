@@ -17,12 +17,12 @@ snapshot. When the backlog has shrunk, it catches up from a snapshot (``Compacto
 import sys
 from typing import Final, NamedTuple
 
-from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.health.member_status import MemberStatuses, PeerStatus
 from raftq_cluster.backends.raft.snapshots.compaction import DRAIN_BYTES
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
+from raftq_cluster.backends.status import NodeLimit
 
 # Disk bytes used per byte of log: the log byte itself, and its copy in a value file or in the next snapshot.
 GROWTH: Final = 2

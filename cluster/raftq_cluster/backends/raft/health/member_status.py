@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import ValidationError, convert
 
-from raftq_cluster.backends.api import DigestOf, MemberStatus, WarningsOf, WorkersOf, WorkerStatus
+from raftq_cluster.backends.api import DigestOf, WarningsOf, WorkersOf
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockReport, ClockStates
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition
@@ -22,6 +22,7 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
+from raftq_cluster.backends.status import MemberStatus, WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.version import VERSION

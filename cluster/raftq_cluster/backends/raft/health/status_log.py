@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftq_cluster.backends.api import MemberStatus
+from raftq_cluster.backends.status import MemberStatus
 
 # Warn after this long without a leader. It is longer than an election, so a normal change of leader gives no warning.
 LEADERLESS_S: Final = 3.0

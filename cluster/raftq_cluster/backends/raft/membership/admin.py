@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from raftq_cluster.backends.api import (
+from raftq_cluster.backends.member_changes import (
     AddMember,
     BanMember,
     MemberChange,

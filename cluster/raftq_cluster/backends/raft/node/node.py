@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
@@ -67,6 +66,7 @@ from raftq_cluster.backends.raft.values.repair import fetch_values, serve_values
 from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.backends.status import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.backends.values.references import Reference
 from raftq_cluster.backends.values.source import Loaded
