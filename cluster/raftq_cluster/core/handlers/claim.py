@@ -26,7 +26,8 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group
 from raftq_cluster.core.tables.idempotency import record_key_of
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import lifecycle
 
 # This limit keeps a claim's response within one network frame. A claim stops taking tasks once their total size reaches

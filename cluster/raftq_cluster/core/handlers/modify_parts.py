@@ -72,7 +72,7 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.functions import with_defaults
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of, work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import (

@@ -13,7 +13,7 @@ from typing import Final
 from raftq_cluster.core.events import CHANGED, EXPIRED, RELEASED, RETRIED
 from raftq_cluster.core.outcomes import LogPage, TaskRow
 from raftq_cluster.core.structs import Frozen
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_logs import TaskLogs
 
 MAX_JOURNAL_BYTES: Final = 4 * 2**20  # the most journal data that one history event carries

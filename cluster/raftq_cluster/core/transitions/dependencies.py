@@ -3,8 +3,8 @@
 from raftq_cluster.core.field_types import OptionalFields, with_fields
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import LINK_BYTES, Failure
-from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.store.overhead import BLOCKED_BYTES
+from raftq_cluster.core.tables.task import Task
 
 
 def add_links(state: State, task: Task) -> None:

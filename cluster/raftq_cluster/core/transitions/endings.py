@@ -6,7 +6,7 @@ from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, key_of, owe
 from raftq_cluster.core.log_records import OUTCOME, LogRecord
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import Failure, need_name
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import owned_logs

@@ -11,7 +11,8 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Change, Delete, Modify
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.task import Task
 
 # Matches the task header that turns the history off. Searching the raw JSON is faster than decoding it for each event.
 # The pattern cannot match inside a string value, because JSON escapes the quotes there.

@@ -7,7 +7,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import JOB, OptionalTuple, with_fields
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables.queue import make_task
+from raftq_cluster.core.tables.task import make_task
 from raftq_cluster.core.transitions import log_time
 
 

@@ -11,7 +11,7 @@ from tests.support.state_machine.workflow_table import QUEUE, WorkflowTable
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.tables.claim_order.groups import Group
 from raftq_cluster.core.tables.claim_order.task_lists import ReadyTasks
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 
 def test_watcher_gets_the_task_that_leaves_a_group_before_it_is_viewed() -> None:

@@ -12,7 +12,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.claim_order.task_lists import WAITING
 from raftq_cluster.core.tables.indexes import timers
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import log_time
 
 TOGETHER = 40

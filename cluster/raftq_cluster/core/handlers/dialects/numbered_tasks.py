@@ -11,7 +11,7 @@ from raftq_cluster.core.handlers import cancellation, claim, live_workflows, mod
 from raftq_cluster.core.handlers.guards import authorization
 from raftq_cluster.core.outcomes import Outcome, Refused, Settled, TaskRow
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import lifecycle, owned_logs
 
 _NO_SUCH_TASK: Final = Refused("task_not_found", "no dequeued task of this queue has this id")

@@ -31,7 +31,7 @@ from raftq_cluster.core.permissions import DELETE as MAY_DELETE
 from raftq_cluster.core.permissions import INSERT as MAY_INSERT
 from raftq_cluster.core.permissions import NAMES, READ, Grants, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_state import is_worker_queue
 
 

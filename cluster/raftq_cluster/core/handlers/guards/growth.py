@@ -29,7 +29,7 @@ from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES, charged_name
 from raftq_cluster.core.tables.indexes.job_links import LINK_BYTES
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_logs import names_bytes
 from raftq_cluster.core.transitions import endings
 

@@ -14,7 +14,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import EXPIRED, first_line
 from raftq_cluster.core.handlers import modify_parts
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 
 def _is_last_lease(state: State, task: Task) -> bool:

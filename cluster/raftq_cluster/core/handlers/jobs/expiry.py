@@ -19,7 +19,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import modify_parts
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.functions import kept_for_ms
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import lifecycle, owned_logs
 
 # How many tasks one log entry may expire (about 10 ms of work). Each insert in the entry raises the limit by one,

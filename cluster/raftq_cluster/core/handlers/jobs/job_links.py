@@ -35,7 +35,7 @@ from raftq_cluster.core.handlers.jobs.unblocking import (
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS, need_name
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of
 from raftq_cluster.core.transitions import dependencies, endings
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 MAX_COST: Final = 1_000
 

@@ -16,7 +16,7 @@ from raftq_cluster.core.outcomes import Modified, Posted
 from raftq_cluster.core.rules import AFTER_FOLLOWS_REPLACEMENTS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 # Beyond this, replacements are not remembered, because their records must not crowd out the clients' idempotency keys.
 MAX_RECORDS_BYTES: Final = 64 * 2**20

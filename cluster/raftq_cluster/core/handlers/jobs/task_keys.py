@@ -51,7 +51,7 @@ from raftq_cluster.core.handlers.modify_parts import end_cancelled
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import STRICT
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import dependencies, lifecycle
 
 _CHANGED_AND_REPLACED: Final = Refused(

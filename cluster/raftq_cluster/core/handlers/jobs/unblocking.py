@@ -32,8 +32,8 @@ from raftq_cluster.core.field_types import OptionalFields, needs_of
 from raftq_cluster.core.handlers.modify_parts import end_cancelled
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS, LINK_BYTES
-from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.store.overhead import BLOCKED_BYTES
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import dependencies
 
 # One log entry may remove only a limited number of dependency links. A removal that cancels the dependent task counts

@@ -20,8 +20,9 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group
 from raftq_cluster.core.tables.claim_order.task_lists import STRICT
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.store.overhead import shared_bytes
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import SharedFields, in_batch
 from raftq_cluster.core.transitions import lifecycle
 

@@ -23,7 +23,7 @@ from raftq_cluster.core.patterns import expanded
 from raftq_cluster.core.permissions import ADMIN, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.pauses import MAX_PREFIX_PAUSES
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("max_paused_groups", MAX_PREFIX_PAUSES)

@@ -19,7 +19,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.limits import group_rates
 from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, TaskRow, store_full
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.task import Task
 
 
 class _Budget:

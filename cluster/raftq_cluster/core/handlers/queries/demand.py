@@ -17,7 +17,8 @@ from typing import Final, TypeAlias
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group, GroupedReady, due_ms
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.task import Task
 
 MAX_GROUPS: Final = 64  # the maximum number of groups that are examined in one queue
 

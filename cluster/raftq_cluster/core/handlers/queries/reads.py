@@ -43,8 +43,9 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import DELETED
 from raftq_cluster.core.tables.docs import Doc, DocSet, Lock, Namespace, doc_row
 from raftq_cluster.core.tables.indexes.failures import ErrorKey
-from raftq_cluster.core.tables.queue import Queue, Task
+from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.core.transitions import endings
 

@@ -18,7 +18,7 @@ from raftq_cluster.core.tables.indexes.workflow_index import (
     DROPPED_FIELD,
     position_of,
 )
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_state import state_of
 
 # A query scans this many workflows before it yields to other work (about 2 ms).

@@ -37,10 +37,10 @@ from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of
 from raftq_cluster.core.snapshots.snapshot import SETTING, TOKEN_BUCKET, Record
 from raftq_cluster.core.state import MachineError, State
 from raftq_cluster.core.tables.indexes.rate_tokens import is_group_key
-from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.store import prefixes
 from raftq_cluster.core.tables.store.prefixes import PrefixRow
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import lifecycle
 
 # The most tasks or docs of a moved prefix that one log entry deletes (a few milliseconds of work).

@@ -60,7 +60,7 @@ from raftq_cluster.core.rules import GUARDS_SIGNALS, KEEPS_SIGNALS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import DELETED
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, record_key
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
 from raftq_cluster.core.transitions import owned_logs
 

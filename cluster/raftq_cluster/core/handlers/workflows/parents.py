@@ -22,7 +22,7 @@ from raftq_cluster.core.field_types import OptionalFields, reason_code_of, with_
 from raftq_cluster.core.handlers import cancellation
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import endings
 
 _NO_ERROR: Final = "it was moved to the dead-letter queue"

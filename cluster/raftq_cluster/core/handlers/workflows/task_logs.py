@@ -29,7 +29,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of
 from raftq_cluster.core.transitions import owned_logs
 

@@ -14,7 +14,7 @@ from raftq_cluster.core.field_types import owes_outcome
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.tables.containers.sorted_list import SortedList
 from raftq_cluster.core.tables.indexes.error_masks import mask_error
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 # A query scans this many tasks before it yields to other work.
 MAX_SCANNED: Final = 5_000

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.field_types import needs_of
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 # A task is blocked by giving it an arrival time far in the future: this time, which is 1 January 9900. If the task is
 # to be delayed after it is unblocked, that delay is added to the arrival time.

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 from raftq_cluster.core.field_types import side_values_of, with_fields
 from raftq_cluster.core.stored_value import Value
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_logs import Chunk
 
 

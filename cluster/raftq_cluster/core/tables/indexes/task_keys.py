@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Any
 
 from raftq_cluster.core.field_types import is_replaced, key_of, schedule_of, scoped_key_of
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 
 class TaskKeys:

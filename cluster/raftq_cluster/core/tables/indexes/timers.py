@@ -18,7 +18,7 @@ from typing import Final
 from raftq_cluster.core.field_types import is_suspended
 from raftq_cluster.core.tables.claim_order.task_lists import BUCKET_SHIFT
 from raftq_cluster.core.tables.containers.sorted_list import SortedList
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task import Task
 
 # A bucket with more tasks than this is sorted at once, instead of when it becomes due. This keeps each sort to a few
 # milliseconds.

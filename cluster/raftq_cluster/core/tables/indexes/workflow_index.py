@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from raftq.wire.names import work_queue_of
 from raftq_cluster.core.tables.containers.sorted_list import SortedList
-from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.store.overhead import SECTION_BYTES, WORKFLOW_BYTES, Overhead
+from raftq_cluster.core.tables.task import Task
 
 AWAITS_SIGNAL: Final = "awaits_signal"
 AWAITS_DROPPED: Final = "awaits_dropped"
