@@ -52,7 +52,7 @@ from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
-from raftq_cluster.service.pauses import PauseGuard
+from raftq_cluster.service.freeze_guard import PauseGuard
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from raftq.wire import name_lookup
+from raftq.system import name_lookup
 
 THREAD_NAME = "raftq-lookup"
 

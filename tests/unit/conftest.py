@@ -8,9 +8,9 @@ import pytest_asyncio
 from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import App, AsyncClient
+from raftq.system import name_lookup
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing import clock as clock_module
-from raftq.wire import name_lookup
 from raftq_cluster.backends.raft.transport import inbound, outbound
 
 

@@ -47,7 +47,7 @@ CLIENT_THREADS: Final = {
     "supervisor/log_files.py": 1,
     "supervisor/processes.py": 1,
     "transport/event_loop.py": 1,
-    "wire/name_lookup.py": 1,
+    "system/name_lookup.py": 1,
     "worker/calls/threads.py": 1,
     "workflows/sync_flow.py": 1,
     # Only when a worker starts or exits.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import msgspec
 
 from raftq.cli.invocation import Invocation
-from raftq.cli.terminal import make_stdout_private
+from raftq.cli.printing.terminal import make_stdout_private
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses, verify_addresses
 from raftq.errors import RaftqError, Unavailable
 from raftq.platforms import sync

@@ -16,8 +16,8 @@ from tempfile import TemporaryFile
 from typing import Any, Final, Self
 
 from raftq.model.tasks import Task
+from raftq.safe_text.printable import without_nul
 from raftq.supervisor import orphan_guard
-from raftq.wire.printable import without_nul
 from raftq.worker import Reject, RetryError
 
 TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h

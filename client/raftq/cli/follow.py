@@ -2,8 +2,8 @@
 
 from raftq import Client, StreamEvent
 from raftq.cli.invocation import Invocation
-from raftq.cli.terminal import echo
-from raftq.cli.value_output import json_text
+from raftq.cli.printing.terminal import echo
+from raftq.cli.printing.value_output import json_text
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.streams import StreamReader
 from raftq.model.streams import value_json_of

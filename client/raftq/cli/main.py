@@ -14,7 +14,7 @@ import click
 from raftq.cli import error_messages
 from raftq.cli.commands import SUBCOMMANDS, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 
 DEBUG_VARIABLE: Final = "RAFTQ_DEBUG"
 _EXAMPLES: Final = (
@@ -46,7 +46,7 @@ class Root(LazyGroup):
             result = super().invoke(ctx)
             sys.stdout.flush()
         except BrokenPipeError:
-            from raftq.cli.output import discard_output
+            from raftq.cli.printing.output import discard_output
 
             discard_output()  # otherwise Python's flush at exit would print an error
             return error_messages.BROKEN_PIPE
@@ -102,7 +102,7 @@ def _report_failure(error: Exception) -> int:
         try:
             sys.stdout.flush()
         except OSError:
-            from raftq.cli.output import discard_output
+            from raftq.cli.printing.output import discard_output
 
             discard_output()  # otherwise Python's flush at exit fails too, with the exit code 120
         return error_messages.ERROR

@@ -3,8 +3,8 @@
 import sys
 from typing import TYPE_CHECKING, Any
 
-from raftq.cli.columns import TASKS_WITHOUT_VALUES
-from raftq.cli.output import discard_output
+from raftq.cli.printing.columns import TASKS_WITHOUT_VALUES
+from raftq.cli.printing.output import discard_output
 
 if TYPE_CHECKING:
     from raftq.cli.invocation import Invocation

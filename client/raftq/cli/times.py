@@ -51,6 +51,6 @@ def _to_datetime(ms: int, zone: "tzinfo | None") -> "datetime":
 
 def clock_in_zone(ms: int, timezone: str) -> str:
     """Format a time in the given zone, or the local one if only the nodes know that, with the zone's abbreviation."""
-    from raftq.wire.time_zones import packaged_zone
+    from raftq.system.time_zones import packaged_zone
 
     return _to_datetime(ms, packaged_zone(timezone)).strftime("%Y-%m-%d %H:%M:%S %Z")

@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from raftq.errors import ConnectionLost, RaftqError, Unavailable, error_of
+from raftq.system.name_lookup import MAX_LOOKUP_S, NameLookupError, look_up
 from raftq.transport.credentials import Credentials
 from raftq.transport.http import CONNECT_S, HttpChannel
 from raftq.transport.urls import Address, parse_urls, split_secret
@@ -24,7 +25,6 @@ from raftq.wire.export_file import (
     Reader,
 )
 from raftq.wire.formats import decode
-from raftq.wire.name_lookup import MAX_LOOKUP_S, NameLookupError, look_up
 
 if TYPE_CHECKING:
     from raftq.wire.membership import ClusterReply

@@ -9,9 +9,9 @@ from msgspec import UNSET, Raw, json
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.serialization.alignment import encode_as_any
+from raftq.safe_text.printable import truncated
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
-from raftq.wire.printable import truncated
 from raftq.wire.queue_settings import Settings
 
 _MAX_REASON_CHARS: Final = 500

@@ -22,8 +22,8 @@ from raftq.supervisor.source_changes import SourceWatcher
 from raftq.supervisor.states import CLAIMING, DRAINING, IDLE, LOADING, SET_ASIDE, WAITING
 from raftq.worker import Worker
 from raftq.worker.execution import TaskRun
+from raftq.worker.posix_signals import install_signal_handlers
 from raftq.worker.shared_state import SharedState
-from raftq.worker.signals import install_signal_handlers
 from raftq.worker.worker import control_of
 
 # The heartbeat interval during startup. It is short, because the other workers wait for the first one.

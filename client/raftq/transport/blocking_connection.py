@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.errors import ConnectionLost
+from raftq.system.real_clock import monotonic
 from raftq.transport.text_errors import is_outage
-from raftq.wire.real_clock import monotonic
 from raftq.wire.text import FramingError, Reply, ReplyParser, request, request_with_body
 
 # The most blocking connections to one node. It is small, because they stay open and a node serves only 4,096.

@@ -4,7 +4,7 @@ import asyncio
 import time
 from typing import Final, Protocol
 
-from raftq.wire.real_clock import monotonic
+from raftq.system.real_clock import monotonic
 
 
 class Clock(Protocol):

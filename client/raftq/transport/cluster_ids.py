@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.system.real_clock import monotonic
 from raftq.transport.api import Channel
 from raftq.transport.event_loop import enter_loop
 from raftq.wire.formats import MalformedError, decode
 from raftq.wire.membership import ClusterReply
-from raftq.wire.real_clock import monotonic
 
 # The timeout for the cluster id. It is as short as the connect timeout, because the node need not ask other nodes.
 TIMEOUT_S: Final = 3.0

@@ -9,7 +9,7 @@ import math
 import random
 from typing import Final
 
-from raftq.wire.real_clock import monotonic
+from raftq.system.real_clock import monotonic
 
 # If calls are in flight and a node sends nothing for this time, the client pings it.
 QUIET_S: Final = 0.5

@@ -9,10 +9,10 @@ import asyncio
 from typing import Final
 
 from raftq.errors import ConnectionLost, OutcomeUnknown, Unavailable
+from raftq.system.real_clock import monotonic
 from raftq.transport.api import Channel
 from raftq.transport.event_loop import enter_loop
 from raftq.transport.failed_attempts import MAX_RETRY_S
-from raftq.wire.real_clock import monotonic
 
 _OTHERS_S: Final = 120.0  # for the 256 MiB that can wait at a node, at about 2 MiB/s
 _BYTES_PER_S: Final = 256 * 2**10

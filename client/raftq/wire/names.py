@@ -21,7 +21,7 @@ import re
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
-from raftq.wire.printable import truncated
+from raftq.safe_text.printable import truncated
 
 Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from cronsim import CronSim, CronSimError
 
+from raftq.system.time_zones import packaged_zone
 from raftq.wire.durations import Duration, duration_ms
-from raftq.wire.time_zones import packaged_zone
 
 # cronsim does not understand these aliases.
 _ALIASES: Final = {

@@ -42,11 +42,11 @@ from raftq.worker.outcomes.error_text import headline
 from raftq.worker.outcomes.retry_policy import RETRY_S, backoff_of
 from raftq.worker.shared_state import Limit
 from raftq.worker.streams import Output
+from raftq.workflows.calls.decoded import check_validated_size
+from raftq.workflows.calls.values import to_raw
+from raftq.workflows.calls.variables import SharedVariables
 from raftq.workflows.commands import Command
-from raftq.workflows.decoded import check_validated_size
 from raftq.workflows.journal import NO_ROOM
-from raftq.workflows.values import to_raw
-from raftq.workflows.variables import SharedVariables
 
 # When a step fails and will be retried, the journal stores at most this many characters of the error.
 MAX_RETRY_ERROR_CHARS: Final = 300

@@ -22,13 +22,13 @@ from raftq.jobs.serialization.codec import Memo
 from raftq.jobs.serialization.decimals import Source
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import JournalEntry, Row
-from raftq.workflows import matching
+from raftq.workflows.calls import matching
+from raftq.workflows.calls.inputs import Captures
+from raftq.workflows.calls.matching import describe, is_optional
 from raftq.workflows.child_counts import ChildCounts
 from raftq.workflows.compatibility import IF_HARMLESS, CodeChanged
 from raftq.workflows.fork_point import ForkPoint
-from raftq.workflows.inputs import Captures
 from raftq.workflows.loop import BodyLoop, OrderedFuture
-from raftq.workflows.matching import describe, is_optional
 
 CHILD_KINDS: Final = ("job", "workflow")  # the kinds of commands that run as child tasks
 INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")  # the commands that insert a task

@@ -16,7 +16,7 @@ from typing import Final, Generic
 
 from raftq.wire.journal.entries import Forked, JournalEntry, Row
 from raftq.wire.journal.forks import answered_in
-from raftq.workflows.matching import C, is_optional
+from raftq.workflows.calls.matching import C, is_optional
 
 # ``ForkPoint`` identifies a command by ``(kind, name)``, and a workflow's answer to an update by ``(_ANSWER, number)``.
 _ANSWER: Final = "answer"

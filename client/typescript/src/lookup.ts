@@ -1,5 +1,5 @@
 // Name lookups that outlive the attempts to connect, so that a slow resolver only delays a connection.
-// The rules and times are those of the Python client, whose `wire/name_lookup.py` explains them.
+// The rules and times are those of the Python client, whose `system/name_lookup.py` explains them.
 import dns from "node:dns";
 import type { LookupFunction } from "node:net";
 import { abortable } from "./time.ts";

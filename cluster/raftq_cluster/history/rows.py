@@ -13,12 +13,12 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import MsgspecError, Struct, field, json
 
+from raftq.safe_text.printable import truncated, without_nul
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES
 from raftq.wire.history import MAX_FIELD_BYTES, RecordedSignal, Step
 from raftq.wire.job_header import ARGUMENT_FIELDS, argument_jobs, only_fields, raw_result
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import ENDED_LEASE_MS, is_done_queue, role_of
-from raftq.wire.printable import truncated, without_nul
 from raftq_cluster.core import events as kinds
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, job_header_of
 from raftq_cluster.core.operations import BYTES

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import json
 from msgspec.structs import replace
 
+from raftq.safe_text.printable import shortened, truncated
 from raftq.wire.history import RecordedSignal, Retry, Step
 from raftq.wire.journal.entries import (
     SignalWait,
@@ -18,7 +19,6 @@ from raftq.wire.journal.entries import (
     valid_entries,
 )
 from raftq.wire.journal.signals import ReceivedSignal, SignalLog, settle
-from raftq.wire.printable import shortened, truncated
 from raftq.wire.sizes import MAX_DECODED_BYTES
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.log_records import records_of

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import click
 
-from raftq.wire.passwords import without_password
+from raftq.safe_text.passwords import without_password
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load, load_one
 from raftq_cluster.config.settings import (
@@ -22,7 +22,7 @@ from raftq_cluster.config.settings import (
     Settings,
 )
 from raftq_cluster.process.memory_limit import fit_to_memory
-from raftq_cluster.process.signals import SIGNAL_EXIT_BASE
+from raftq_cluster.process.posix_signals import SIGNAL_EXIT_BASE
 from raftq_cluster.process_memory import gc_paused, tune_memory
 
 Function = TypeVar("Function", bound=Callable[..., Any])

@@ -17,7 +17,7 @@ from raftq_cluster.backends.postgres import backend, log_connection
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Time
-from raftq_cluster.service.pauses import LONG_PAUSE_MS
+from raftq_cluster.service.freeze_guard import LONG_PAUSE_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio

@@ -148,7 +148,7 @@ def test_failed_page_retries_failing_step_whose_output_replaces_the_first(shop: 
 
 
 BAR_SHARES = """async steps => {
-    await import('./lib/workflow-timeline.js')
+    await import('./lib/workflows/workflow-timeline.js')
     const element = document.querySelector('main').appendChild(document.createElement('rq-workflow-timeline'))
     element.timeline = { workflow: { id: 'a', steps }, from: steps[0].started, to: steps.at(-1).ended }
     return [...element.querySelectorAll('li .bars rect')].map(bar =>

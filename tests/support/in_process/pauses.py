@@ -24,7 +24,7 @@ async def guarded(service: Service) -> AsyncIterator[Callable[[], Awaitable[None
         ):  # one interval to notice a pause, two to drop the requests, and one in progress
             await asyncio.sleep(_INTERVAL_S)
 
-    with patch("raftq_cluster.service.pauses.CHECK_INTERVAL_S", _INTERVAL_S):
+    with patch("raftq_cluster.service.freeze_guard.CHECK_INTERVAL_S", _INTERVAL_S):
         guarding = asyncio.create_task(service.shared.pause_guard.run())
         try:
             await checked()

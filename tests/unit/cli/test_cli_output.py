@@ -8,7 +8,7 @@ import pytest
 from tests.support.client.raftq_command import NOW_MS, cluster, invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli import output
+from raftq.cli.printing import output
 from raftq.wire.diagnosis import Worker
 from raftq.wire.membership import Member
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftq.cli.commands import LazyGroup, load
 from raftq.cli.main import root
-from raftq.wire import command_line as command_lines
+from raftq.safe_text import command_line as command_lines
 from raftq.wire.documents import TaskFilter
 from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.process.cli import raftqd

@@ -1,6 +1,6 @@
 """People read in a line what an event says."""
 
-from raftq.cli.event_line import event_text
+from raftq.cli.printing.event_line import event_text
 from raftq.wire.events import Event
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
 

@@ -16,6 +16,7 @@ from tests.support.client.scripted_node import (
 import raftq
 from raftq.errors import ConnectionLost
 from raftq.model.tasks import ClaimedTasks, Modified
+from raftq.system.real_clock import monotonic
 from raftq.transport import cluster_ids
 from raftq.transport import failover as failover_module
 from raftq.transport.backoff import Backoff
@@ -24,7 +25,6 @@ from raftq.transport.http import HttpChannel
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls
 from raftq.wire.documents import ClaimRequest, ForgetRequest, ModifyRequest
-from raftq.wire.real_clock import monotonic
 
 DONE = b'{"inserted":[],"changed":[]}'
 AT_ONCE = Backoff(0.0, 0.0)

@@ -17,6 +17,7 @@ import raftq
 from raftq.cli import invocation
 from raftq.cli.main import root
 from raftq.client import backup
+from raftq.system.name_lookup import SlowLookupError
 from raftq.transport import failed_attempts
 from raftq.transport.api import RETRY_UNTIL, DefaultTimeout
 from raftq.transport.backoff import Backoff
@@ -25,7 +26,6 @@ from raftq.transport.http import HttpChannel
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls
 from raftq.wire.membership import ClusterRequest
-from raftq.wire.name_lookup import SlowLookupError
 from raftq_cluster.service.access.authentication import Authenticator
 
 pytestmark = pytest.mark.asyncio

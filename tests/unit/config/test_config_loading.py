@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftq.wire.passwords import without_password
+from raftq.safe_text.passwords import without_password
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.files import signature_of
 from raftq_cluster.config.loader import MAX_FILE_BYTES, Loaded, load

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import AsyncClient, InvalidRequest
+from raftq.safe_text.passwords import without_secret
 from raftq.testing import MemoryQueue
 from raftq.transport.credentials import Credentials, secret_of
-from raftq.wire.passwords import without_secret
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal

@@ -27,7 +27,7 @@ from raftq_cluster.config.settings import Address, Settings
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.pauses import PauseGuard
+from raftq_cluster.service.freeze_guard import PauseGuard
 from raftq_cluster.service.queue_gc import Collector
 
 ANY = Address("127.0.0.1", 0)

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 
-from raftq_cluster.process.signals import SAME_REQUEST_S, StopSignals
+from raftq_cluster.process.posix_signals import SAME_REQUEST_S, StopSignals
 
 
 class Stopped:

@@ -14,15 +14,15 @@ import pytest
 from tests.support.client.workers import until
 
 from raftq import Task, Worker
-from raftq.supervisor import command_line, signals
-from raftq.supervisor.signals import SignalledWorker
+from raftq.supervisor import command_line, posix_signals
+from raftq.supervisor.posix_signals import SignalledWorker
 from raftq.testing import MemoryQueue
 
 
 @pytest.fixture(autouse=True)
 def _own_signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(signals, "_has_terminal", lambda: False)
-    numbers = [*signals.actions(has_terminal=False), Signals.SIGUSR2]
+    monkeypatch.setattr(posix_signals, "_has_terminal", lambda: False)
+    numbers = [*posix_signals.actions(has_terminal=False), Signals.SIGUSR2]
     before = {number: signal.getsignal(number) for number in numbers}
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
     yield
@@ -77,15 +77,15 @@ def test_actions_omits_signals_missing_on_platform(
 ) -> None:
     on_macos = {name: number for name, number in Signals.__members__.items() if name != "SIGPWR"}
     monkeypatch.setattr(signal, "Signals", IntEnum("Signals", on_macos))
-    actions = run_path(signals.__file__)["actions"](has_terminal=False)
-    assert {*signals.actions(has_terminal=False)} - {*actions} == {Signals.SIGPWR}
+    actions = run_path(posix_signals.__file__)["actions"](has_terminal=False)
+    assert {*posix_signals.actions(has_terminal=False)} - {*actions} == {Signals.SIGPWR}
 
 
 def test_restart_works_without_waitid(monkeypatch: pytest.MonkeyPatch) -> None:
     ended, restarts = [(7, 0), (0, 0)], []  # one orphan, and no other one
     monkeypatch.delattr(os, "waitid")  # as on macOS before Python 3.13
     monkeypatch.setattr(os, "waitpid", lambda _pid, _options: ended.pop(0))
-    monkeypatch.setattr(signals, "reexec", restarts.append)
+    monkeypatch.setattr(posix_signals, "reexec", restarts.append)
     SignalledWorker().restart()
     assert (ended, restarts) == ([], [command_line.working_directory()])
 

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.supervisor.policy import ABORT_S, RELEASE_S, StopMode
-from raftq.supervisor.signals import SignalledSupervisor, actions
+from raftq.supervisor.posix_signals import SignalledSupervisor, actions
 from raftq.supervisor.states import CLAIMING, DRAINING, IDLE, LOADING, SET_ASIDE, WAITING
 from raftq.supervisor.supervisor import MAX_SET_ASIDE, STARTUP_WINDOW_S, Supervisor
 from raftq.transport.credentials import Credentials
+from raftq.worker.posix_signals import SAME_REQUEST_S
 from raftq.worker.shared_state import Limit, Login, SharedState
-from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
 HEARTBEAT_TIMEOUT_S = 30.0

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from raftq.wire.command_line import command_line, options_of, quoted
+from raftq.safe_text.command_line import command_line, options_of, quoted
 
 
 @pytest.mark.parametrize(

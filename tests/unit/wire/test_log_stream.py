@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from raftq.wire import log_stream
+from raftq.system import log_stream
 from raftq_cluster.observability import logs
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.wire.passwords import mask_credentials, without_password, without_secret
+from raftq.safe_text.passwords import mask_credentials, without_password, without_secret
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.wire.printable import printable, shortened, truncated
+from raftq.safe_text.printable import printable, shortened, truncated
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from raftq.system.time_zones import zone_named
 from raftq.wire.names import is_trusted_namespace, schedules_queue
 from raftq.wire.schedules import Schedule, jitter_seed
-from raftq.wire.time_zones import zone_named
 
 
 def test_schedule_refuses_short_interval() -> None:

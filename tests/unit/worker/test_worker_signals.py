@@ -10,7 +10,7 @@ from tests.support.client.workers import WAIT_TIMEOUT_S, until
 
 from raftq import Insert, Task, Worker
 from raftq.testing import MemoryQueue
-from raftq.worker.signals import SAME_REQUEST_S, debounced
+from raftq.worker.posix_signals import SAME_REQUEST_S, debounced
 
 
 @pytest.mark.slow

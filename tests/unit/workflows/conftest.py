@@ -5,7 +5,7 @@ import pytest
 import raftq
 from raftq.testing import InMemoryApp
 from raftq.transport.api import WAITS_FOR_CAPACITY
-from raftq.workflows import replay_cache
+from raftq.workflows.execution import replay_cache
 from raftq_cluster.core.tables.first_versions import SLOTS
 
 

@@ -7,11 +7,11 @@ from msgspec import Raw
 
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import JournalEntry, Row
+from raftq.workflows.calls.decoded import Decoded, OwnMemo
 from raftq.workflows.cancellation import Cancellation
 from raftq.workflows.commands import Command, Commands
 from raftq.workflows.compatibility import CodeChanged, Mismatch
 from raftq.workflows.compensation import Compensation
-from raftq.workflows.decoded import Decoded, OwnMemo
 from raftq.workflows.failures import Failures
 from raftq.workflows.loop import BodyLoop
 from raftq.workflows.machine import WorkflowMachine

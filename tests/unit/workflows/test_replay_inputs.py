@@ -14,7 +14,7 @@ import pytest
 from tests.unit.workflows.deploys import deploy
 
 import raftq
-from raftq.workflows import inputs, values
+from raftq.workflows.calls import inputs, values
 
 USERS = [f"user{number:02}" for number in range(12)]
 ROWS = [{"to": user, **dict.fromkeys("abc"[: n // 3], 1)} for n, user in enumerate(USERS)]

@@ -9,7 +9,7 @@ from tests.unit.workflows.reported_problems import problems
 
 import raftq
 from raftq.client.sync_client import bridge_of
-from raftq.workflows import replay_cache
+from raftq.workflows.execution import replay_cache
 
 ASYNC_CALLS = {
     "asend": lambda order: order.job("7").asend("paid"),

@@ -12,7 +12,7 @@ from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.wire.formats import MAX_NESTING
 from raftq.wire.journal.entries import MAX_PAYLOAD_NESTING
 from raftq.wire.workflows import ForkWorkflowRequest
-from raftq.workflows import runner
+from raftq.workflows.execution import runner
 from raftq.workflows.flow import LONG_BYTES
 from raftq_cluster.auth.tokens import Cap
 

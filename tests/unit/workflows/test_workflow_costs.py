@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from raftq.wire.formats import encode
-from raftq.workflows import runner
+from raftq.workflows.execution import runner
 
 
 @pytest.fixture

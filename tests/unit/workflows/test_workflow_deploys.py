@@ -7,7 +7,7 @@ import pytest
 import raftq
 from raftq.jobs.scheduling import deploy_sync
 from raftq.testing.clock import settle
-from raftq.workflows.runner import MAX_CRASHES
+from raftq.workflows.execution.runner import MAX_CRASHES
 
 
 def deploy(app, function, **options):

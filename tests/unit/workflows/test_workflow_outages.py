@@ -6,7 +6,7 @@ import pytest
 
 import raftq
 from raftq.transport.backoff import Backoff
-from raftq.workflows import runner
+from raftq.workflows.execution import runner
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import raftq
-from raftq.workflows import runner
+from raftq.workflows.execution import runner
 
 
 async def hang() -> None:

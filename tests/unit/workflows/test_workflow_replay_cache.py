@@ -13,8 +13,8 @@ from raftq.errors import InvalidRequest
 from raftq.testing import MemoryQueue
 from raftq.worker.shared_state import SharedState
 from raftq.worker.worker import control_of
-from raftq.workflows import replay_cache
-from raftq.workflows.replay_cache import ReplayCache
+from raftq.workflows.execution import replay_cache
+from raftq.workflows.execution.replay_cache import ReplayCache
 
 ITEMS = replay_cache.REPLAYED_IN_TESTS + 10
 

@@ -29,8 +29,8 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
 from raftq.errors import OutcomeUnknown, TooLarge
 from raftq.model.docs import Doc
+from raftq.safe_text.passwords import without_secret
 from raftq.wire.docs import MAX_AWAITED_DOCS, NO_VERSION
-from raftq.wire.passwords import without_secret
 from raftq.worker.outages import retry_until_resolved
 
 R = TypeVar("R")

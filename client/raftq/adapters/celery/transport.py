@@ -23,8 +23,8 @@ from raftq.adapters.celery.ordering import OPTIONS, Ordering
 from raftq.adapters.celery.queue_expiry import QueueExpiry
 from raftq.adapters.celery.revocations import load_revocations
 from raftq.errors import ConnectionLost, MisuseError, Overloaded, Unavailable
+from raftq.safe_text.passwords import without_secret
 from raftq.wire.durations import duration_s
-from raftq.wire.passwords import without_secret
 
 SCHEME: Final = "raftq"
 # Use poll where the system has it, because select fails for a file descriptor above 1,023.

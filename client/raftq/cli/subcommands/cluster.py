@@ -8,7 +8,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.error_messages import OK, UNAVAILABLE
 from raftq.cli.invocation import Invocation, connection_options, output_option, table_options
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 
 if TYPE_CHECKING:
     from raftq.wire.membership import ClusterReply

@@ -4,7 +4,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from raftq.cli.commands import Subcommand
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 
 
 @click.command(

@@ -9,7 +9,7 @@ import click
 from raftq.cli.commands import Subcommand
 from raftq.cli.error_messages import ERROR, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, table_options
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 
 if TYPE_CHECKING:
     from raftq.adapters.backlogs.importer import ImportCounts, PendingTask
@@ -22,7 +22,7 @@ class _ImportCommand(Subcommand):
 
     def invoke(self, ctx: click.Context) -> Any:
         from raftq.errors import RaftqError
-        from raftq.wire.passwords import mask_credentials
+        from raftq.safe_text.passwords import mask_credentials
 
         if ctx.args:
             raise click.UsageError("too many arguments: put a source with spaces in quotes", ctx)
@@ -85,7 +85,7 @@ def perfectqueue(invocation: Invocation, source: str, table: str) -> int:
 def _import(invocation: Invocation, tasks: "Iterable[PendingTask]") -> int:
     """Import the tasks, and return the exit code. The table of counts is printed even after an error."""
     from raftq.adapters.backlogs.importer import import_items
-    from raftq.cli.columns import IMPORTED
+    from raftq.cli.printing.columns import IMPORTED
 
     counts: dict[str, ImportCounts] = {}
     refused = Counter[str]()

@@ -18,7 +18,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION, MOMENT
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 from raftq.cli.value_input import as_option, parse_value
 
 if TYPE_CHECKING:

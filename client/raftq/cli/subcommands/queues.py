@@ -64,7 +64,7 @@ def command(
     everything: bool,
 ) -> None:
     """List the queues that have tasks, and how many of these are waiting, running and delayed."""
-    from raftq.cli.columns import QUEUES
+    from raftq.cli.printing.columns import QUEUES
 
     if ctx.invoked_subcommand is not None:
         return

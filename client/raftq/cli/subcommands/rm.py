@@ -16,7 +16,7 @@ from raftq.cli.invocation import (
 from raftq.cli.job_search import filter_options, given, not_empty, refuse_workflows
 from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.targets import TARGET_HELP
-from raftq.wire.command_line import command_line, options_of
+from raftq.safe_text.command_line import command_line, options_of
 
 if TYPE_CHECKING:
     from raftq import Client

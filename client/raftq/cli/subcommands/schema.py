@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 import click
 
 from raftq.cli.commands import Subcommand
-from raftq.cli.terminal import echo
+from raftq.cli.printing.terminal import echo
 from raftq.cli.user_code import load_apps
 
 

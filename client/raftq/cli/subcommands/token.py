@@ -13,7 +13,7 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, quiet_option
-from raftq.cli.terminal import echo, make_stdout_private
+from raftq.cli.printing.terminal import echo, make_stdout_private
 from raftq.platforms import sync
 
 _SUBCOMMANDS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}

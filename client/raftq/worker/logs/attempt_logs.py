@@ -18,8 +18,8 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final
 
+from raftq.safe_text.printable import shortened
 from raftq.wire.history import MAX_LOG_BYTES
-from raftq.wire.printable import shortened
 from raftq.worker.outcomes.error_text import headline
 
 MAX_MESSAGE_CHARS: Final = 500

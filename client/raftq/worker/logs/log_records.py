@@ -8,8 +8,8 @@ import logging
 from functools import cache
 from typing import Any, Final
 
+from raftq.safe_text.printable import printable
 from raftq.wire.jobs import FUNCTION_HEADER
-from raftq.wire.printable import printable
 from raftq.worker.logs.attempt_logs import attempt_log
 from raftq.worker.logs.contexts import running_task
 

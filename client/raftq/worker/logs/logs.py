@@ -12,12 +12,12 @@ from contextvars import Context
 from typing import Any, Final
 
 from raftq.model.tasks import Change, Task
+from raftq.safe_text.printable import printable
+from raftq.system.log_stream import non_blocking
 from raftq.transport.clock import Clock
 from raftq.wire.diagnosis import Snoozed
 from raftq.wire.durations import MINUTE_MS, format_duration
 from raftq.wire.jobs import FUNCTION_HEADER
-from raftq.wire.log_stream import non_blocking
-from raftq.wire.printable import printable
 from raftq.worker.logs.attempt_logs import STDERR_HANDLER, JobLogHandler
 from raftq.worker.logs.contexts import run_in_copy
 from raftq.worker.outcomes.completions import Completion

@@ -17,8 +17,8 @@ from msgspec import UNSET
 
 from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task, check_modification
+from raftq.safe_text.printable import printable, truncated
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
-from raftq.wire.printable import printable, truncated
 from raftq.worker.calls.handlers import UNCHANGED, Contents, HandlerFunction
 from raftq.worker.exceptions import IncompatibleCode, ResultsRefused, Snooze
 from raftq.worker.outcomes.error_text import truncate

@@ -18,7 +18,7 @@ from raftq.jobs.serialization.codec import InvalidValue, pack_validated
 from raftq.jobs.serialization.json_types import check_hint, encode
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.entries import MAX_REPLY_BYTES, UpdateReply
-from raftq.workflows.values import to_raw
+from raftq.workflows.calls.values import to_raw
 
 V = TypeVar("V")
 R = TypeVar("R")

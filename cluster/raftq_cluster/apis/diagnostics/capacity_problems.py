@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.wire.command_line import command_line, quoted
+from raftq.safe_text.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.apis.diagnostics.local_reads import read
 from raftq_cluster.backends.status import MemberStatus, Status

@@ -12,7 +12,7 @@ import re
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
-from raftq.wire.command_line import quoted
+from raftq.safe_text.command_line import quoted
 from raftq_cluster.apis.diagnostics.local_reads import tasks_by_id
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from raftq.wire.command_line import quoted
+from raftq.safe_text.command_line import quoted
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.apis.diagnostics.local_reads import read, tasks_by_id
 from raftq_cluster.apis.diagnostics.thresholds import (

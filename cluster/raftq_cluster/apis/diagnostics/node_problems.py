@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import RECONNECT_ADVICE, Problem
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.status import MemberStatus, Status

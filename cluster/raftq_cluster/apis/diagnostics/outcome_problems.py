@@ -10,17 +10,13 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import role_of, schedules_queue
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.apis.diagnostics.stalled_workers import hangs, stall_problem
 from raftq_cluster.apis.diagnostics.task_progress import ProgressChecker, allowed_ms
-from raftq_cluster.apis.diagnostics.thresholds import (
-    MAX_PROBLEMS_PER_KIND,
-    MAX_QUEUES,
-    PROGRESS_MS,
-)
+from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND, MAX_QUEUES, PROGRESS_MS
 from raftq_cluster.apis.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.core.field_types import WORKFLOW, is_started, schedule_of
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow

@@ -16,7 +16,7 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.names import SCHEDULES_SUFFIX, role_of
 from raftq.wire.worker_names import place_of

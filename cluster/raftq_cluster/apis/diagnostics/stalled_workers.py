@@ -13,10 +13,10 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
+from raftq.safe_text.printable import printable
 from raftq.wire.diagnosis import Problem
 from raftq.wire.jobs import FUNCTION_HEADER
-from raftq.wire.printable import printable
 from raftq_cluster.apis.diagnostics.held_slots import exhausted_limits, has_concurrency_limit
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats
 from raftq_cluster.apis.diagnostics.thresholds import (
@@ -25,10 +25,7 @@ from raftq_cluster.apis.diagnostics.thresholds import (
     PROGRESS_MS,
     STALLED_MS,
 )
-from raftq_cluster.apis.diagnostics.waiting_reasons import (
-    and_more,
-    claimed_tasks,
-)
+from raftq_cluster.apis.diagnostics.waiting_reasons import and_more, claimed_tasks
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow

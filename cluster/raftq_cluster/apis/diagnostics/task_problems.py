@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.events import Kind
 from raftq.wire.names import work_queue_of

@@ -23,14 +23,14 @@ from typing import Final
 
 from msgspec import MsgspecError, json
 
-from raftq.wire.command_line import command_line, quoted
+from raftq.safe_text.command_line import command_line, quoted
+from raftq.safe_text.printable import printable
 from raftq.wire.diagnosis import ARGUMENTS_REFUSED, OTHER_CODE_SUFFIX, Reason, ReasonCode, Snoozed
 from raftq.wire.durations import format_duration
 from raftq.wire.groups import Group
 from raftq.wire.journal.entries import Waits
 from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, role_of
-from raftq.wire.printable import printable
 from raftq.wire.worker_names import host_of
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
 from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec import MsgspecError, json
 
-from raftq.wire.command_line import command_line
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.job_header import raw_header
 from raftq.wire.journal.entries import StuckReason

@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET
 
+from raftq.safe_text.command_line import command_line
+from raftq.safe_text.printable import truncated
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
-from raftq.wire.command_line import command_line
 from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
-from raftq.wire.printable import truncated
 from raftq_cluster.service.protocol.jobs import without_outcome
 
 IMPOSSIBLE_VERSION: Final = wire.MAX_COUNTER

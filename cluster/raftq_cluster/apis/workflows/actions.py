@@ -17,9 +17,9 @@ from typing import Any, Final, TypeVar
 
 from msgspec import UNSET, Raw, Struct, json
 
+from raftq.safe_text.command_line import command_line
 from raftq.wire import documents as wire
 from raftq.wire import workflows as api
-from raftq.wire.command_line import command_line
 from raftq.wire.journal.entries import MAX_ENTRIES, MAX_JOURNAL_BYTES, Waits, valid_entries
 from raftq.wire.journal.forks import ForkOf
 from raftq.wire.journal.signals import message_value

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from msgspec import UNSET, MsgspecError, Raw, json
 from msgspec.structs import replace
 
+from raftq.safe_text.command_line import command_line
 from raftq.wire import documents as wire
-from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import Record
 from raftq.wire.job_header import ARGUMENT_FIELDS, RawHeader, raw_header, raw_result

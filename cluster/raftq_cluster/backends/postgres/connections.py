@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 
-from raftq.wire.passwords import mask_credentials, without_password
+from raftq.safe_text.passwords import mask_credentials, without_password
 from raftq_cluster.backends.postgres.driver import SET_PARAMETERS, Connection
 from raftq_cluster.config import StartError
 

@@ -3,7 +3,7 @@ import { html } from './html.js'
 import { exact } from './format.js'
 import { icon } from './icons.js'
 import { missing } from './cluster.js'
-import { taskPage } from './routes.js'
+import { taskPage } from './navigation/routes.js'
 
 const MAX_HINTS = 5
 const MAX_EARLIER = 20 // cursors in a URL

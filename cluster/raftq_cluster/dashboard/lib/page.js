@@ -5,7 +5,7 @@ import { clock, exact, sentence } from './format.js'
 import { empty, notice, pageHeader } from './components.js'
 import { ApiError, isTransient, node } from './api.js'
 import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
-import { perform } from './perform.js'
+import { perform } from './actions/perform.js'
 import { poll, yieldToBrowser } from './poll.js'
 import './command.js'
 

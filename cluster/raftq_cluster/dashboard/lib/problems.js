@@ -4,7 +4,7 @@ import { formatDuration, formatTime, tasks, waiting } from './format.js'
 import { icon } from './icons.js'
 import { now } from './cluster.js'
 import { appOf, deadLetterQueue } from './model.js'
-import { errorPage, queuePage, schedulesPage } from './routes.js'
+import { errorPage, queuePage, schedulesPage } from './navigation/routes.js'
 
 const ICONS = {
   no_leader: 'failed', cannot_commit: 'failed', tasks_failed: 'failed', tasks_retrying: 'failed',

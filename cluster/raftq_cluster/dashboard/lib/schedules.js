@@ -8,7 +8,7 @@ import { byUser, get, movedOn, read } from './api.js'
 import { now } from './cluster.js'
 import { functionOf } from './history.js'
 import { appOf, schedulesQueue, settingOf } from './model.js'
-import { schedulePage, schedulesPage } from './routes.js'
+import { schedulePage, schedulesPage } from './navigation/routes.js'
 
 const LATE_MS = 10_000
 

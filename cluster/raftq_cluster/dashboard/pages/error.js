@@ -2,13 +2,13 @@
 import { html } from '../lib/html.js'
 import { ago, exact, formatTime, parseError, tasks, valuePreview } from '../lib/format.js'
 import { button, inGroup, pageHeader, section, table } from '../lib/components.js'
-import { moveTasks, removeTasks, requeueTasks } from '../lib/bulk.js'
-import '../lib/traceback.js'
+import { moveTasks, removeTasks, requeueTasks } from '../lib/actions/bulk.js'
+import '../lib/tasks/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { belongsTo, deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
-import { failedPage, queuePage, taskPage } from '../lib/routes.js'
-import { attemptsOfTask, lastLogged, logsSection } from '../lib/logs.js'
+import { failedPage, queuePage, taskPage } from '../lib/navigation/routes.js'
+import { attemptsOfTask, lastLogged, logsSection } from '../lib/tasks/logs.js'
 import { Page } from '../lib/page.js'
 
 const SIGNIFICANT = 0.5 // the difference from other tasks that is highlighted

@@ -5,7 +5,7 @@ import { state } from '../lib/icons.js'
 import { button, filter, pageHeader, segmented } from '../lib/components.js'
 import { now } from '../lib/cluster.js'
 import { describeEvent, follow, iconOf, queueOfEvent } from '../lib/events.js'
-import { queuePage, taskPage } from '../lib/routes.js'
+import { queuePage, taskPage } from '../lib/navigation/routes.js'
 import { baseQueue, hasEnded } from '../lib/model.js'
 import { Page } from '../lib/page.js'
 

@@ -2,10 +2,10 @@
 import { html } from '../lib/html.js'
 import { ago, clock, exact, tasks } from '../lib/format.js'
 import { button, groupFilter, inGroup, pageHeader, section, table } from '../lib/components.js'
-import { moveTasks, removeTasks, requeueRetrying, requeueTasks } from '../lib/bulk.js'
+import { moveTasks, removeTasks, requeueRetrying, requeueTasks } from '../lib/actions/bulk.js'
 import { now } from '../lib/cluster.js'
 import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } from '../lib/failures.js'
-import { errorPage, failedPage, queuePage } from '../lib/routes.js'
+import { errorPage, failedPage, queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const NEW_MS = 3_600_000

@@ -8,9 +8,9 @@ import {
 import { read } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
 import { durationOf, gapNotices, headlineOf, recordsOrNone, searchHistory, stateMark } from '../lib/history.js'
-import { chartsNote, historyCharts, HOUR, loadCharts } from '../lib/history-charts.js'
-import { historyPage, recordPage } from '../lib/routes.js'
-import { workflowsByKey, workflowTable } from '../lib/workflow-list.js'
+import { chartsNote, historyCharts, HOUR, loadCharts } from '../lib/charts/history-charts.js'
+import { historyPage, recordPage } from '../lib/navigation/routes.js'
+import { workflowsByKey, workflowTable } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50

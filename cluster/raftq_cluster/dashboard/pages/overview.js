@@ -3,17 +3,17 @@ import { html } from '../lib/html.js'
 import { count, exact, formatDuration, rate, tasks, waiting } from '../lib/format.js'
 import { queue, state } from '../lib/icons.js'
 import { button, empty, pageHeader, section, stat, table } from '../lib/components.js'
-import { sparkline } from '../lib/sparklines.js'
-import '../lib/chart.js'
+import { sparkline } from '../lib/charts/sparklines.js'
+import '../lib/charts/chart.js'
 import { get, node } from '../lib/api.js'
-import { series as seriesOf } from '../lib/series.js'
+import { series as seriesOf } from '../lib/charts/series.js'
 import {
   cached, canReadAll, completeRows, faultTolerance, members, now, queueList, queues, readable,
 } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
 import { isSchedules } from '../lib/model.js'
 import { nameOf, nextRun, withHolds } from '../lib/schedules.js'
-import { queuePage, schedulePage, workflowsPage } from '../lib/routes.js'
+import { queuePage, schedulePage, workflowsPage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const PROBLEMS_SHOWN = 4

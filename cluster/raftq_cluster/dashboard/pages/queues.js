@@ -6,7 +6,7 @@ import { empty, filter, pageHeader, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { completeRows, now, queueList, queues } from '../lib/cluster.js'
 import { rowOf } from '../lib/model.js'
-import { queuePage } from '../lib/routes.js'
+import { queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50

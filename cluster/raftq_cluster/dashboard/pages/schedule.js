@@ -9,7 +9,7 @@ import { durationOf, headlineOf, recordsOrNone } from '../lib/history.js'
 import {
   actionButton, commandOf, isCron, nameOf, nextRun, scheduleAction, timesOf, withHolds,
 } from '../lib/schedules.js'
-import { queuePage, recordPage, schedulesPage, taskPage } from '../lib/routes.js'
+import { queuePage, recordPage, schedulesPage, taskPage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const MAX_RECORDS = 20

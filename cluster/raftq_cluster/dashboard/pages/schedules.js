@@ -9,8 +9,8 @@ import { headlineOf, recordsOrNone } from '../lib/history.js'
 import {
   actionButton, addressOf, isCron, isOverdue, nameOf, nextRun, scheduleAction, timesOf, withHolds,
 } from '../lib/schedules.js'
-import { runs, RUNS } from '../lib/sparklines.js'
-import { schedulePage, schedulesPage, taskPage } from '../lib/routes.js'
+import { runs, RUNS } from '../lib/charts/sparklines.js'
+import { schedulePage, schedulesPage, taskPage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const COLUMNS = [

@@ -7,7 +7,7 @@ import { read } from '../lib/api.js'
 import { cached, isServed, missing, now, queues, workers } from '../lib/cluster.js'
 import { appOf } from '../lib/model.js'
 import { follow } from '../lib/events.js'
-import { queuePage, taskPage } from '../lib/routes.js'
+import { queuePage, taskPage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
 const MAX_QUEUES = 50

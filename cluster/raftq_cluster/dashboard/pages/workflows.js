@@ -4,9 +4,9 @@ import { exact, line, shellQuote } from '../lib/format.js'
 import { empty, entered, foundText, groupField, pageHeader, pager, pathHint, searchForm } from '../lib/components.js'
 import { queues } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
-import { workflowsPage } from '../lib/routes.js'
-import { sendSignal, signalButtons } from '../lib/signals.js'
-import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
+import { workflowsPage } from '../lib/navigation/routes.js'
+import { sendSignal, signalButtons } from '../lib/workflows/signals.js'
+import { listWorkflows, workflowTable } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50

@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from raftq.wire.printable import truncated
+from raftq.safe_text.printable import truncated
 from raftq_cluster.backends.status import Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.guards.ceilings import exceeded

@@ -1,0 +1,1 @@
+"""Turn rows, tasks and values into the text that commands print."""

@@ -1,0 +1,1 @@
+"""Make text safe to display, paste, store or log. Clients and nodes share this package. Pure."""

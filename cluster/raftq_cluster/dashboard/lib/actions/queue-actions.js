@@ -1,0 +1,121 @@
+// The actions on one queue (perform.js): pause and resume it or a group, add a task, and change its settings.
+import { html } from '../html.js'
+import { exact, line, shellQuote } from '../format.js'
+import { byUser, movedOn, read, refusal } from '../api.js'
+import { durationIn, field, textIn, valueField, valueIn, valueTextIn } from './fields.js'
+import { settingOf } from '../model.js'
+import { SETTINGS } from '../queue-settings.js'
+
+// Only SQS queues, /sqs/NAME, have a retention.
+export const settingsFor = (name) =>
+  SETTINGS.filter((each) => each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name))
+
+// An undefined field is removed; omitted fields are unchanged.
+const configure = (write, pattern, fields) =>
+  write('/v1/settings', byUser({ pattern, ...fields, only: Object.keys(fields) }), 'PUT')
+
+export const pauseQueue = ({ name, running, waiting }) => ({
+  dialog: {
+    title: `Pause ${name}?`,
+    message: `Running tasks (${exact(running)}) can finish. Waiting tasks (${exact(waiting)}) and new ones
+      are not claimed until the queue is resumed.`,
+    submit: 'Pause',
+  },
+  commands: () => [line('raftq queues pause', [name])],
+  async run({ write }) {
+    await configure(write, name, { paused: true })
+    return `${name} paused`
+  },
+})
+
+// Like `raftq queues resume`: `false` would override a later pause of a prefix, so it is stored only to override one.
+export const resumeQueue = (name) => ({
+  commands: () => [line('raftq queues resume', [name])],
+  async run({ write }) {
+    const { settings } = await read('/v1/settings')
+    const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
+    await configure(write, name, { paused: above?.value ? false : undefined })
+    return `${name} resumed`
+  },
+})
+
+// verb: pause or resume
+export const changeGroup = (verb, queue, group) => ({
+  commands: () => [line(`raftq queues ${verb}`, [queue], `--group ${shellQuote(group)}`)],
+  async run({ write }) {
+    await write(`/v1/groups/${verb}`, byUser({ queue, group }))
+    return `Group ${group} ${verb}d in ${queue}`
+  },
+})
+
+export const addTask = (queue, example) => ({
+  dialog: {
+    title: 'Add task',
+    message: `Inserts a task into ${queue}.`,
+    fields: [valueField(example), field('Delay', 'delay_ms', '', 'none; or 30s, 5m, 2h')],
+    submit: 'Add',
+  },
+  commands: (form) => [line('raftq task put', [queue, valueTextIn(form)],
+    textIn(form, 'delay_ms') && `--delay ${shellQuote(textIn(form, 'delay_ms'))}`)],
+  async run({ form, write }) {
+    const value = valueIn(form)
+    const delay = textIn(form, 'delay_ms') ? durationIn(form, 'delay_ms') : undefined
+    const { inserted: [task] } = await write('/v1/modify', byUser({ inserts: [{ queue, value, delay_ms: delay }] }))
+    return `${task.id} added`
+  },
+})
+
+const ownSettings = (name, settings) => settings.find(({ pattern }) => pattern === name) ?? {}
+
+// A setting in the CLI's syntax; '' if it is not set.
+function settingText({ name }, own) {
+  const value = own[name]
+  if (value === undefined || !name.endsWith('_ms')) return String(value ?? '')
+  return value ? `${value / 1000}s` : 'off'
+}
+
+function settingIn(form, { name, kind }) {
+  const text = textIn(form, name)
+  if (!text) return undefined
+  if (kind === 'retention' && text === 'off') return 0
+  if (name.endsWith('_ms')) return durationIn(form, name)
+  if (kind !== 'count') return text
+  if (!/^[1-9]\d*$/.test(text)) throw refusal('enter a whole number above 0, or leave it empty', name)
+  return Number(text)
+}
+
+const settingField = ({ name, title, choices, effect }, text) => (choices.length ? html`
+  <label class="field">${title}<select name="${name}">${['', ...choices].map((option) => html`
+    <option ${text === option && html`selected`}>${option}</option>`)}
+  </select></label>` : field(title, name, text, effect))
+
+// It changes only the settings that the user has edited, and only if they still have the values that were shown.
+export function editSettings(queue, settings) {
+  const own = ownSettings(queue, settings)
+  // Pausing has its own button, and code sets batch_per_group.
+  const shown = settingsFor(queue).filter(({ kind }) => kind !== 'switch')
+  const editedIn = (form) => shown.filter((each) => textIn(form, each.name) !== settingText(each, own))
+  const option = (form, { name, flag, kind }) =>
+    `${flag} ${shellQuote(textIn(form, name) || (kind === 'retention' ? 'inherit' : '0'))}`
+  return {
+    dialog: {
+      title: `Settings for ${queue}`,
+      message: 'Empty fields inherit from a matching prefix, or use the default.',
+      fields: shown.map((each) => settingField(each, settingText(each, own))),
+      submit: 'Save',
+    },
+    commands: (form) => (editedIn(form).length
+      ? [line('raftq queues set', [queue], editedIn(form).map((each) => option(form, each)).join(' '))]
+      : []),
+    async run({ form, write }) {
+      const edited = editedIn(form)
+      if (!edited.length) return 'No setting was edited'
+      const fields = Object.fromEntries(edited.map((each) => [each.name, settingIn(form, each)]))
+      const current = ownSettings(queue, (await read('/v1/settings')).settings)
+      const changed = edited.find(({ name }) => current[name] !== own[name])
+      if (changed) throw movedOn(`this setting (now ${settingText(changed, current) || 'empty'})`, changed.name)
+      await configure(write, queue, fields)
+      return `Settings for ${queue} saved`
+    },
+  }
+}

@@ -1,0 +1,99 @@
+// The actions on one task (perform.js). Each applies to the task as the page has shown it, or is refused.
+import { line, placeOf, shellQuote } from '../format.js'
+import { byUser, movedOn, read } from '../api.js'
+import { destinationField, destinationIn, textIn, valueField, valueIn, valueTextIn } from './fields.js'
+import { baseQueue } from '../model.js'
+import { cancel, requeue, rerun } from './verbs.js'
+
+// For a verb that cannot name a version.
+export async function requireUnchanged({ id, version, created }) {
+  const { tasks: [task] } = await read('/v1/tasks', { id, omit_values: true })
+  if (task?.version !== version || task.created !== created) throw movedOn(id)
+}
+
+export const requeueTask = ({ id, modified }) => ({
+  commands: () => [line('raftq requeue', [id])],
+  run: ({ write }) => requeue(write, id, { before: modified }),
+})
+
+export const moveTask = ({ id, queue, modified }) => ({
+  dialog: {
+    title: `Move ${id}`,
+    message: 'It keeps its id and value, and becomes ready immediately, with its attempt count reset.',
+    fields: destinationField(baseQueue(queue)),
+    submit: 'Move task',
+  },
+  commands: (form) => [line('raftq requeue', [id], `--to ${shellQuote(textIn(form, 'to') || 'QUEUE')}`)],
+  async run({ form, write }) {
+    const to = destinationIn(form)
+    await requeue(write, id, { before: modified, to })
+    return `${id} moved to ${to}`
+  },
+})
+
+export const deleteTask = ({ id, version }) => ({
+  dialog: {
+    title: `Delete ${id}?`,
+    message: `Its value and traceback are deleted too, and tasks that need its success are cancelled. This cannot be
+      undone.`,
+    submit: 'Delete task',
+    danger: true,
+  },
+  commands: () => [line('raftq rm', [`${id}@${version}`])],
+  async run({ write }) {
+    await write('/v1/modify', byUser({ deletes: [{ id, version }] }))
+    return `${id} deleted`
+  },
+})
+
+// A running task gets a new version with each renewal. So this spares only a later task with the same id.
+export const cancelTask = ({ id, state, claimant, created }) => ({
+  dialog: {
+    title: `Cancel ${id}?`,
+    message: `${state === 'running'
+      ? `${placeOf(claimant)} stops the task at its next lease renewal. Its side effects are not rolled back. `
+      : ''}Tasks that need its success are cancelled too.`,
+    submit: 'Cancel task',
+    dismiss: 'Keep it',
+    danger: true,
+  },
+  commands: () => [line('raftq cancel', [id])],
+  run: ({ write }) => cancel(write, id, { before: created }),
+})
+
+export const rerunTask = (task) => ({
+  commands: () => [line('raftq rerun', [task.id])],
+  async run({ write }) {
+    await requireUnchanged(task)
+    return `${await rerun(write, task.id)} enqueued with the same value`
+  },
+})
+
+export function editTask({ id, version, queue, state, value, job_header: { meta, validated } = {} }) {
+  const isFailed = state === 'failed'
+  return {
+    dialog: {
+      title: `Edit ${id}`,
+      message: [
+        isFailed
+          ? `The task returns to ${baseQueue(queue)} with its attempt count reset.`
+          : 'The task stays in its queue.',
+        meta && 'Times keep their zones, and unset fields of models stay unset.',
+        validated && 'Arguments from its workflow are not validated again.',
+      ].filter(Boolean).join(' '),
+      fields: valueField(value),
+      submit: isFailed ? 'Save and requeue' : 'Save',
+    },
+    commands(form) {
+      const change = `{${JSON.stringify({ id, version }).slice(1, -1)},"value":${valueTextIn(form)}}`
+      const save = `raftq task modify - <<< ${shellQuote(`{"changes":[${change}]}`)}`
+      return [isFailed ? `${save} && ${line('raftq requeue', [id])}` : save]
+    },
+    async run(run) {
+      const changes = [{ id, version, value: valueIn(run.form) }]
+      const { changed: [{ modified }] } = await run.write('/v1/modify', byUser({ changes }))
+      run.applied = `${id} updated`
+      return isFailed ? requeue(run.write, id, { before: modified }) : run.applied
+    },
+  }
+}
