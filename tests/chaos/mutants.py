@@ -10,7 +10,7 @@ from typing import Any, Final
 from unittest import mock
 
 from raftq_cluster.backends.raft.consensus.consensus import Consensus
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
 from raftq_cluster.core.machine import Machine
 from tests.simulation import mutants as simulated
 
@@ -26,7 +26,7 @@ def commit_alone(patch: Any) -> None:
 
     def alone(self: Any) -> None:
         if self.is_leader and self.leading_term:
-            self.core.raise_commit(self._log.durable_index)
+            self.raft.raise_commit(self._log.durable_index)
         send_round(self)
 
     patch(Consensus, "send_round", alone)
@@ -34,12 +34,12 @@ def commit_alone(patch: Any) -> None:
 
 def elect_late(patch: Any) -> None:
     """Make a follower wait ten seconds longer before it starts an election. Nothing is lost, but a failover is slow."""
-    timeout_s = RaftCore._election_timeout_s
+    timeout_s = RaftWrapper._election_timeout_s
 
     def longer(self: Any) -> float:
         return timeout_s(self) + 10.0
 
-    patch(RaftCore, "_election_timeout_s", longer)
+    patch(RaftWrapper, "_election_timeout_s", longer)
 
 
 def expire_by_the_wall_clock(patch: Any) -> None:

@@ -52,7 +52,7 @@ from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
-from raftq_cluster.service.freeze_guard import PauseGuard
+from raftq_cluster.service.freeze_guard import FreezeGuard
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
@@ -115,7 +115,7 @@ def commit_unmatched_entries(patch: Any) -> None:
 
     def trusting(self: Any, leader: str, append: Any) -> None:
         on_append(self, leader, append)
-        if append.term == self.core.term:
+        if append.term == self.raft.term:
             commit = min(append.commit, self._log.memory.last_index)
             self._verified_commit = max(self._verified_commit, commit)
 
@@ -137,9 +137,9 @@ def apply_twice(patch: Any) -> None:
 
 
 def count_a_voter_twice(patch: Any) -> None:
-    def on_vote(self: Any, voter: str, vote: Any, core: Any) -> None:
-        if core.role == "candidate" and vote.term == core.term:
-            core.receive_vote(voter, vote.term)
+    def on_vote(self: Any, voter: str, vote: Any, raft: Any) -> None:
+        if raft.role == "candidate" and vote.term == raft.term:
+            raft.receive_vote(voter, vote.term)
 
     patch(Elections, "on_vote", on_vote)
 
@@ -232,11 +232,11 @@ def install_stale_snapshot(patch: Any) -> None:
     patch(Engine, "holds", lambda self, index, term: False)
 
     def always(self: Any, index: int, term: int, machine: Any, members: Any, *rest: Any) -> bool:
-        if index > self.core.commit_index:
+        if index > self.raft.commit_index:
             return install(self, index, term, machine, members, *rest)
         self._disk.reset_to(index, term)
         self._applier.replace(machine, index, members)
-        self.core.restore_to(index)
+        self.raft.restore_to(index)
         return True
 
     patch(Engine, "install", always)
@@ -244,10 +244,10 @@ def install_stale_snapshot(patch: Any) -> None:
 
 def drop_log_suffix_at_install(patch: Any) -> None:
     install = Engine.install
-    patch(Engine, "holds", lambda self, index, term: index <= self.core.commit_index)
+    patch(Engine, "holds", lambda self, index, term: index <= self.raft.commit_index)
 
     def cutting(self: Any, index: int, term: int, machine: Any, members: Any, *rest: Any) -> bool:
-        if index > self.core.commit_index:
+        if index > self.raft.commit_index:
             self._disk.reset_to(index, term)
         return install(self, index, term, machine, members, *rest)
 
@@ -433,11 +433,11 @@ def ignore_freezes(patch: Any) -> None:
 
 
 def submit_without_deadlines(patch: Any) -> None:
-    patch(PauseGuard, "with_deadlines", lambda self, operations: operations)
+    patch(FreezeGuard, "with_deadlines", lambda self, operations: operations)
 
 
 def keep_connections_after_a_pause(patch: Any) -> None:
-    patch(PauseGuard, "_drop_requests", lambda self: asyncio.sleep(0))
+    patch(FreezeGuard, "_drop_requests", lambda self: asyncio.sleep(0))
 
 
 def lead_with_a_hanging_disk(patch: Any) -> None:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.log_entries import CONFIG, Member, encode_members
 from raftq_cluster.backends.raft.messages import (
@@ -88,16 +88,16 @@ async def duplicate_votes_count_once() -> str:
     group = EngineGroup(5)
     await group.elect("n1")
     group.isolate("n5")
-    core = group["n5"].engine.core
+    raft = group["n5"].engine.raft
     await group.until(lambda: not group["n5"].engine.consensus.is_leader_alive())
-    core.elect_now()
+    raft.elect_now()
     await group.pass_s(0.05)  # the node sends its pre-vote requests
     for peer in ("n1", "n2"):
-        group.inject(peer, "n5", PreVoteReply(core.term + 1, core.term, True))
+        group.inject(peer, "n5", PreVoteReply(raft.term + 1, raft.term, True))
     await group.settle()
-    assert core.role == CANDIDATE
+    assert raft.role == CANDIDATE
     for _ in range(5):
-        group.inject("n1", "n5", VoteReply(core.term))
+        group.inject("n1", "n5", VoteReply(raft.term))
     await group.settle()
     is_leading = group["n5"].role == LEADER
     group.stop()
@@ -113,7 +113,7 @@ async def stale_acks_are_ignored() -> str:
         group.hold("n1", other)
     result = group.submit("n1", put("a"))
     await group.settle()
-    term = group["n1"].engine.core.term
+    term = group["n1"].engine.raft.term
     last = group["n1"].disk.memory.last_index
     for other in others:
         group.inject(other, "n1", AppendAck(term - 1, 1, 0, last))
@@ -130,7 +130,7 @@ async def unmatched_entries_are_not_committed() -> str:
     group.isolate("n1")
     group.submit("n1", put("a"))
     await group.settle()
-    term = group["n1"].engine.core.term
+    term = group["n1"].engine.raft.term
     last = group["n1"].disk.memory.last_index
     group.inject("n2", "n1", AppendEntries(term + 1, 1, 0, last, last + 5, term + 1, True, ()))
     await group.settle()
@@ -193,7 +193,7 @@ async def snapshot_install_keeps_log_suffix() -> str:
     await group.settle()
     node = group["n2"]
     last = node.disk.memory.last_index
-    index = node.engine.core.commit_index + 1
+    index = node.engine.raft.commit_index + 1
     is_set_up = last > index and leader.disk.memory.last_index == last
     assert is_set_up, (last, index)
     node.engine.install(index, node.disk.memory.term_at(index), Machine(), group.members)
@@ -243,7 +243,7 @@ async def proposal_applies_once_across_failover() -> str:
     result = group.submit("n2", take())
     group.submit("n1", put("a"), put("b"))
     await group.settle()
-    group["n2"].engine.core.set_election_timer(1e6)
+    group["n2"].engine.raft.set_election_timer(1e6)
     await group.kill("n1")
     group.submit("n2", put("c"))  # this request is forwarded to the next leader
     await group.pass_s(2.0)

@@ -12,7 +12,7 @@ def _is_learner(node: "SimNode") -> bool:
 
 
 def _role(role: str) -> "Callable[[SimNode], bool]":
-    return lambda node: not _is_learner(node) and bool(node.engine.core.role == role)
+    return lambda node: not _is_learner(node) and bool(node.engine.raft.role == role)
 
 
 def _is_snapshotting(node: "SimNode") -> bool:
@@ -28,7 +28,7 @@ def _is_installing(node: "SimNode") -> bool:
 
 
 def _is_changing(node: "SimNode") -> bool:
-    return bool(node.engine.config_index > node.engine.core.commit_index)
+    return bool(node.engine.config_index > node.engine.raft.commit_index)
 
 
 # The states of a node whose Raft engine is running. "sending" and "installing" refer to snapshots, "transferring" to

@@ -88,7 +88,7 @@ class Run:
         return results[0]
 
     def term(self) -> int:
-        return max(int(node.engine.core.term) for node in self.cluster.alive())
+        return max(int(node.engine.raft.term) for node in self.cluster.alive())
 
     def leader(self) -> SimNode:
         assert self.cluster.leader is not None

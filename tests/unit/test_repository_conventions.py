@@ -267,7 +267,7 @@ def test_raft_rules_name_existing_functions_and_tests() -> None:
     test_modules = [path for path in modules() if path.name.startswith("test_")]
     tests = {name for path in test_modules for _, name, _ in facts(path).functions}
     assert 20 <= len(rows) <= 30
-    assert {function.strip(" `") for function, _ in rows} - functions == set()
+    assert {name.strip(" `") for cell, _ in rows for name in cell.split(",")} - functions == set()
     assert {test.strip(" `") for _, test in rows} - tests == set()
 
 

@@ -1,4 +1,4 @@
-"""Run a service's real ``PauseGuard`` without waiting for its interval."""
+"""Run a service's real ``FreezeGuard`` without waiting for its interval."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -25,7 +25,7 @@ async def guarded(service: Service) -> AsyncIterator[Callable[[], Awaitable[None
             await asyncio.sleep(_INTERVAL_S)
 
     with patch("raftq_cluster.service.freeze_guard.CHECK_INTERVAL_S", _INTERVAL_S):
-        guarding = asyncio.create_task(service.shared.pause_guard.run())
+        guarding = asyncio.create_task(service.shared.freeze_guard.run())
         try:
             await checked()
             yield checked

@@ -16,8 +16,8 @@ from typing import Any, Self
 
 from raftq_cluster.backends.raft.checks.divergence import Divergence, divergence_message
 from raftq_cluster.backends.raft.checks.hash_check import HashCheck
-from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.consensus.environment import Environment
+from raftq_cluster.backends.raft.consensus.wrapper_api import LEADER
 from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import Member
@@ -158,7 +158,7 @@ class GroupNode:
 
     @property
     def role(self) -> str:
-        return self.engine.core.role
+        return self.engine.raft.role
 
     @property
     def commands(self) -> list[bytes]:
@@ -327,7 +327,7 @@ class EngineGroup:
         """Make this node the leader, with its no-op applied everywhere."""
         node = self[node_id]
         for other in self.nodes.values():
-            other.engine.core.set_election_timer(1e6 if other is not node else 0.01)
+            other.engine.raft.set_election_timer(1e6 if other is not node else 0.01)
         await self.until(lambda: node.role == LEADER and node.engine.is_serving)
         await self.pass_s(0.1)
         return node
@@ -335,7 +335,7 @@ class EngineGroup:
     @property
     def leader(self) -> GroupNode | None:
         leading = [node for node in self.nodes.values() if node.role == LEADER]
-        return max(leading, key=lambda node: node.engine.core.term, default=None)
+        return max(leading, key=lambda node: node.engine.raft.term, default=None)
 
     def stop(self) -> None:
         for node in self.nodes.values():

@@ -3,17 +3,17 @@
     n1 = subject(voters=4)                  # the fixture of tests/unit/raft
     await n1.lead()
     await n1.acknowledge("n2")
-    assert n1.core.commit_index == 0        # refused now,
+    assert n1.raft.commit_index == 0        # refused now,
     await n1.acknowledge("n3")
-    assert n1.core.commit_index == 1        # and accepted after one more message
+    assert n1.raft.commit_index == 1        # and accepted after one more message
 
 A test asserts both sides, because a refusal alone may have another cause than the rule.
 """
 
 from typing import TypeVar
 
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.engine.engine import Engine
 from raftq_cluster.backends.raft.log_entries import NOOP, Member, Origin, proposals_command
 from raftq_cluster.backends.raft.messages import (
@@ -76,8 +76,8 @@ class Subject:
         return self.node.engine
 
     @property
-    def core(self) -> RaftCore:
-        return self.engine.core
+    def raft(self) -> RaftWrapper:
+        return self.engine.raft
 
     async def give(self, peer: str, message: Message) -> None:
         """Deliver a message from a peer, and let n1 do all that follows from it."""
@@ -113,19 +113,19 @@ class Subject:
 
     async def campaign(self) -> None:
         """Win a pre-vote, and become a candidate."""
-        self.core.elect_now()
+        self.raft.elect_now()
         await self.group.settle()
-        term = self.core.term
+        term = self.raft.term
         for peer in self.engine.consensus.voters[1:]:
             await self.give(peer, PreVoteReply(term + 1, term, True))
-        assert self.core.role == CANDIDATE
+        assert self.raft.role == CANDIDATE
 
     async def lead(self) -> None:
         """Win an election. No peer has acknowledged anything yet."""
         await self.campaign()
         for peer in self.engine.consensus.voters[1:]:
-            await self.give(peer, VoteReply(self.core.term))
-        assert self.core.role == LEADER
+            await self.give(peer, VoteReply(self.raft.term))
+        assert self.raft.role == LEADER
 
     async def serve(self) -> None:
         """Win an election, and commit the no-op with the acknowledgement of n2."""
@@ -137,10 +137,10 @@ class Subject:
         """Let peers acknowledge the log up to ``index``, or all of it."""
         match = self.node.disk.memory.last_index if index is None else index
         for peer in peers:
-            await self.give(peer, AppendAck(self.core.term, 1, 0, match))
+            await self.give(peer, AppendAck(self.raft.term, 1, 0, match))
 
     async def echo_round(self, *peers: str) -> None:
         """Let peers answer the heartbeat of the latest read round."""
         await self.group.settle()
         for peer in peers:
-            await self.give(peer, HeartbeatAck(self.core.term, self.engine.consensus.reads.round))
+            await self.give(peer, HeartbeatAck(self.raft.term, self.engine.consensus.reads.round))

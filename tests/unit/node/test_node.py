@@ -27,7 +27,7 @@ from raftq_cluster.config.settings import Address, Settings
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.freeze_guard import PauseGuard
+from raftq_cluster.service.freeze_guard import FreezeGuard
 from raftq_cluster.service.queue_gc import Collector
 
 ANY = Address("127.0.0.1", 0)
@@ -328,7 +328,7 @@ async def test_node_reports_an_expired_peer_certificate_as_critical(tmp_path):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("owner", "name"), [(PauseGuard, "pause guard"), (Collector, "queue collector")]
+    ("owner", "name"), [(FreezeGuard, "freeze guard"), (Collector, "queue collector")]
 )
 async def test_node_stops_if_a_background_task_fails(owner, name, monkeypatch, caplog):
     async def run(_self):

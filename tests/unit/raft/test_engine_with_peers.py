@@ -40,9 +40,9 @@ def tasks(n1):
 async def test_apply_stops_at_commit_index(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=inserts(1, "abc"), commit=2))
-    assert (tasks(n1), n1.core.last_applied, n1.engine.is_quiescent) == ("ab", 2, False)
+    assert (tasks(n1), n1.raft.last_applied, n1.engine.is_quiescent) == ("ab", 2, False)
     await n1.give("n2", append(1, after=(3, 1), commit=3))
-    assert (tasks(n1), n1.core.last_applied, n1.engine.is_quiescent) == ("abc", 3, True)
+    assert (tasks(n1), n1.raft.last_applied, n1.engine.is_quiescent) == ("abc", 3, True)
 
 
 async def test_apply_never_runs_conflicting_entry(subject):
@@ -130,7 +130,7 @@ async def test_apply_reports_no_progress_after_failed_entry(subject, is_poison):
     rows = inserts(1, "a") if is_poison else ((1, b"\x07?"),)
     await n1.give("n2", append(1, after=(1, 1), rows=rows, commit=2))
     assert n1.node.failures.pop()
-    assert (n1.node.applied.call_count, n1.core.last_applied) == (1, 1)
+    assert (n1.node.applied.call_count, n1.raft.last_applied) == (1, 1)
 
 
 # --- the first moments of a term ----------------------------------------------------------------
@@ -195,7 +195,7 @@ async def test_only_voter_reads_locally_only_after_applying_its_noop(subject):
     n1.node.auto_sync = False
     await n1.group.settle()
     n1.node.disk.complete_sync()  # its vote
-    assert (n1.core.is_leader, n1.engine.can_read_locally) == (True, False)
+    assert (n1.raft.is_leader, n1.engine.can_read_locally) == (True, False)
     n1.node.disk.complete_sync()
     assert n1.engine.can_read_locally
     n1.engine.stop("stopping")
@@ -322,7 +322,7 @@ async def test_engine_is_silent_after_failed_sync(subject):
     n1.engine.fail("a later error")
     await n1.give("n3", VoteRequest(5, 9, 1, True))
     assert n1.node.failures.pop() == "log: syncing failed"
-    assert (n1.sent("n2", AppendAck), n1.core.term) == ([], 1)
+    assert (n1.sent("n2", AppendAck), n1.raft.term) == ([], 1)
 
 
 @pytest.mark.parametrize(
@@ -356,7 +356,7 @@ async def test_engine_survives_invalid_message(subject):
     with pytest.raises(PeerError):
         await n1.give("n2", append(2, rows=noops(2, 1)))
     await n1.give("n2", append(2, rows=noops(1, 2), commit=2))
-    assert n1.core.last_applied == 2
+    assert n1.raft.last_applied == 2
 
 
 async def test_outage_fails_reads_until_it_ends(subject):

@@ -7,7 +7,7 @@ from tests.support.state_machine.task_table import header
 from tests.support.virtual.engine_group import EPOCH_NS, EngineGroup
 from tests.support.virtual.raft_operations import drop, put, take
 
-from raftq_cluster.backends.raft.consensus.core_api import LEADER
+from raftq_cluster.backends.raft.consensus.wrapper_api import LEADER
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest
 from raftq_cluster.backends.raft.proposals import applier
 from raftq_cluster.core.machine import Machine

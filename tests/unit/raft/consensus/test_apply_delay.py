@@ -2,13 +2,9 @@
 
 import pytest
 from tests.support.virtual.held_disk import HeldDisk
-from tests.unit.raft.consensus.core_owner import Owner
+from tests.unit.raft.consensus.wrapper_owner import Owner
 
-from raftq_cluster.backends.raft.engine.pacing import (
-    APPLY_EVERY_S,
-    MAX_ENTRIES_AHEAD,
-    ApplyDelay,
-)
+from raftq_cluster.backends.raft.engine.pacing import APPLY_EVERY_S, MAX_ENTRIES_AHEAD, ApplyDelay
 
 
 class Follower:
@@ -16,11 +12,11 @@ class Follower:
 
     def __init__(self) -> None:
         self.owner = Owner(HeldDisk())
-        self.core = self.owner.core
-        self.core.commit_index = 1
+        self.raft = self.owner.raft
+        self.raft.commit_index = 1
         self.is_asked = False
         self.seconds = 100.0
-        self.delay = ApplyDelay(self.core, lambda: self.is_asked, lambda: self.seconds)
+        self.delay = ApplyDelay(self.raft, lambda: self.is_asked, lambda: self.seconds)
         self.delay.is_waiting(is_syncing=False)  # it has just applied something
 
     def is_waiting(self) -> bool:
@@ -48,7 +44,7 @@ def test_apply_delay_does_not_wait_with_waiting_clients(follower: Follower) -> N
 
 
 def test_apply_delay_does_not_wait_when_too_far_behind(follower: Follower) -> None:
-    follower.core.commit_index = MAX_ENTRIES_AHEAD
+    follower.raft.commit_index = MAX_ENTRIES_AHEAD
     assert not follower.is_waiting()
 
 

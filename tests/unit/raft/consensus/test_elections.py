@@ -6,7 +6,7 @@ import pytest
 from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members, noops
 
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, FOLLOWER, LEADER
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE, FOLLOWER, LEADER
 from raftq_cluster.backends.raft.log_entries import config_command
 from raftq_cluster.backends.raft.messages import (
     AppendEntries,
@@ -31,9 +31,9 @@ async def test_append_of_older_term_is_answered_with_current_term(subject):
     await n1.follow(1, 3)
     await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
     assert n1.sent("n3", HigherTerm) == [HigherTerm(3)]
-    assert (n1.node.disk.memory.last_term, n1.core.commit_index) == (3, 0)
+    assert (n1.node.disk.memory.last_term, n1.raft.commit_index) == (3, 0)
     await n1.give("n3", append(4, after=(2, 3), commit=2))
-    assert n1.core.commit_index == 2
+    assert n1.raft.commit_index == 2
 
 
 async def test_leader_steps_down_on_higher_term(subject):
@@ -41,9 +41,9 @@ async def test_leader_steps_down_on_higher_term(subject):
     await n1.lead()
     await n1.give("n2", HigherTerm(1))
     await n1.give("n9", HigherTerm(7))  # not a member
-    assert (n1.core.role, n1.core.term) == (LEADER, 1)
+    assert (n1.raft.role, n1.raft.term) == (LEADER, 1)
     await n1.give("n2", HigherTerm(7))
-    assert (n1.core.role, n1.core.term, n1.core.leader) == (FOLLOWER, 7, "")
+    assert (n1.raft.role, n1.raft.term, n1.raft.leader) == (FOLLOWER, 7, "")
     assert (n1.node.disk.term, n1.node.disk.voted_for) == (7, None)
 
 
@@ -51,22 +51,22 @@ async def test_leader_follows_append_of_higher_term(subject):
     n1 = subject()
     await n1.lead()
     await n1.give("n2", append(2))
-    assert (n1.core.role, n1.core.term, n1.core.leader) == (FOLLOWER, 2, "n2")
+    assert (n1.raft.role, n1.raft.term, n1.raft.leader) == (FOLLOWER, 2, "n2")
     await n1.acknowledge("n2", "n3")
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
 
 
 async def test_follower_adopts_later_term_of_same_leader(subject):
     n1 = subject()
     for term in 1, 2:
         await n1.give("n2", append(term))
-        assert (n1.core.term, n1.node.disk.term) == (term, term)
+        assert (n1.raft.term, n1.node.disk.term) == (term, term)
 
 
 async def test_leader_stops_on_append_of_its_own_term(subject):
     n1 = subject()
     await n1.lead()
-    await n1.give("n2", append(n1.core.term))
+    await n1.give("n2", append(n1.raft.term))
     assert "n2 is also the leader of term 1" in n1.node.failures.pop()
 
 
@@ -75,7 +75,7 @@ async def test_candidate_follows_leader_of_its_term_and_keeps_its_vote(subject):
     await n1.campaign()
     await n1.give("n2", append(1))
     await n1.give("n3", VoteReply(1))
-    assert (n1.core.role, n1.core.leader, n1.node.disk.voted_for) == (FOLLOWER, "n2", "n1")
+    assert (n1.raft.role, n1.raft.leader, n1.node.disk.voted_for) == (FOLLOWER, "n2", "n1")
 
 
 @pytest.mark.parametrize(("term", "stored"), [(1, (2, "n1")), (2, (2, "n1")), (3, (3, None))])
@@ -83,7 +83,7 @@ async def test_step_down_releases_vote_only_in_later_term(subject, term, stored)
     n1 = subject()
     await n1.follow(1)
     await n1.campaign()
-    n1.core.step_down(term)
+    n1.raft.step_down(term)
     assert (n1.node.disk.term, n1.node.disk.voted_for) == stored
 
 
@@ -91,7 +91,7 @@ async def test_pre_vote_refusal_teaches_higher_term(subject):
     """Otherwise the only node with a complete log could ask for an outdated term forever."""
     n1 = subject()
     await n1.give("n2", PreVoteReply(1, 7, False))
-    assert n1.core.term == 7
+    assert n1.raft.term == 7
 
 
 # --- elections (paper, 5.2 and 5.4.1; thesis, 4.1 and 9.6) --------------------------------------
@@ -123,10 +123,10 @@ async def test_election_requires_more_than_half_of_the_voters(subject, voters, l
     n1 = subject(voters, learners)
     await n1.campaign()
     for peer in ("n2", "n5", "n6"):  # a voter, and two learners or strangers
-        await n1.give(peer, VoteReply(n1.core.term))
-    assert n1.core.role == CANDIDATE
-    await n1.give("n3", VoteReply(n1.core.term))
-    assert n1.core.role == LEADER
+        await n1.give(peer, VoteReply(n1.raft.term))
+    assert n1.raft.role == CANDIDATE
+    await n1.give("n3", VoteReply(n1.raft.term))
+    assert n1.raft.role == LEADER
 
 
 async def test_vote_request_of_older_term_takes_no_vote(subject):
@@ -208,9 +208,9 @@ async def test_election_counts_neither_repeated_nor_earlier_votes(subject):
     for peer, term in ("n2", 1), ("n4", 3), ("n3", 2), ("n3", 2), ("n1", 2):
         await n1.give(peer, VoteReply(term))
     await n1.give("n5", VoteReply(2))  # a learner
-    assert n1.core.role == CANDIDATE
+    assert n1.raft.role == CANDIDATE
     await n1.give("n2", VoteReply(2))
-    assert n1.core.role == LEADER
+    assert n1.raft.role == LEADER
 
 
 async def test_election_is_won_without_learners(subject):
@@ -243,7 +243,7 @@ async def test_leader_is_known_only_while_it_is_heard(subject):
     n1 = subject()
     await n1.give("n2", append(1))
     assert n1.engine.consensus.leader == "n2"
-    await n1.group.pass_s(n1.core.min_election_s + 0.01)
+    await n1.group.pass_s(n1.raft.min_election_s + 0.01)
     assert n1.engine.consensus.leader == ""
     n1.engine.consensus.on_slow_frame("n2")
     assert n1.engine.consensus.leader == "n2"
@@ -256,7 +256,7 @@ async def test_vote_is_refused_while_leader_is_alive_unless_forced(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=noops(1)))
     await n1.give("n3", VoteRequest(2, 1, 1, False))
-    assert n1.core.term == 1
+    assert n1.raft.term == 1
     await n1.give("n3", VoteRequest(2, 0, 0, True))  # the election restriction still applies
     assert n1.sent("n3", VoteReply) == []
     await n1.give("n3", VoteRequest(3, 1, 1, True))
@@ -270,7 +270,7 @@ async def test_leader_steps_down_without_replies_of_more_than_half_of_the_voters
         for _ in range(5):
             await n1.group.pass_s(0.3)
             await n1.echo_round(*peers)
-        assert n1.core.role == role
+        assert n1.raft.role == role
 
 
 # --- pre-vote (thesis, 9.6) -----------------------------------------------------------------------
@@ -280,7 +280,7 @@ async def test_pre_vote_is_refused_while_leader_is_alive(subject):
     n1 = subject()
     await n1.give("n2", append(1))
     await n1.give("n3", PreVoteRequest(2, 9, 1))
-    await n1.group.pass_s(n1.core.min_election_s + 0.01)
+    await n1.group.pass_s(n1.raft.min_election_s + 0.01)
     await n1.give("n3", PreVoteRequest(2, 9, 1))
     assert n1.sent("n3", PreVoteReply) == [PreVoteReply(2, 1, False), PreVoteReply(2, 1, True)]
 
@@ -297,27 +297,27 @@ async def test_pre_vote_is_granted_only_for_later_term_and_changes_nothing(subje
 async def test_pre_vote_requires_more_than_half_of_the_voters(subject):
     n1 = subject(4, 1)
     await n1.follow(1, 2, 2)
-    n1.core.elect_now()
+    n1.raft.elect_now()
     await n1.group.settle()
     assert n1.sent("n3", PreVoteRequest) == [PreVoteRequest(3, 3, 2)]
     for peer in "n2", "n2", "n5":
         await n1.give(peer, PreVoteReply(3, 2, True))
     await n1.give("n4", PreVoteReply(3, 2, False))
     await n1.give("n4", PreVoteReply(2, 1, True))  # the reply to an earlier request
-    assert (n1.core.role, n1.core.term) == (FOLLOWER, 2)
+    assert (n1.raft.role, n1.raft.term) == (FOLLOWER, 2)
     await n1.give("n3", PreVoteReply(3, 2, True))
-    assert (n1.core.role, n1.core.term) == (CANDIDATE, 3)
+    assert (n1.raft.role, n1.raft.term) == (CANDIDATE, 3)
 
 
 async def test_pre_vote_reply_is_ignored_once_leader_is_back(subject):
     n1 = subject()
     await n1.follow(1)
-    n1.core.elect_now()
+    n1.raft.elect_now()
     await n1.group.settle()
     await n1.give("n2", append(1))
     await n1.give("n3", PreVoteReply(2, 1, True))
     await n1.give("n3", PreVoteReply(2, 7, False))
-    assert (n1.core.term, n1.core.leader) == (1, "n2")
+    assert (n1.raft.term, n1.raft.leader) == (1, "n2")
 
 
 # --- leadership transfer (thesis, 3.10) --------------------------------------------------------
@@ -330,7 +330,7 @@ async def test_leadership_transfer_waits_until_transferee_has_whole_log(subject)
     await n1.acknowledge("n3")
     assert n1.sent("n2", TimeoutNow) == []
     await n1.acknowledge("n2")
-    assert n1.sent("n2", TimeoutNow) == [TimeoutNow(n1.core.term)]
+    assert n1.sent("n2", TimeoutNow) == [TimeoutNow(n1.raft.term)]
 
 
 async def test_timeout_now_forces_election_only_in_term_of_its_leader(subject):
@@ -338,7 +338,7 @@ async def test_timeout_now_forces_election_only_in_term_of_its_leader(subject):
     await n1.give("n2", append(2))
     for peer, term in ("n2", 1), ("n2", 3), ("n3", 2):
         await n1.give(peer, TimeoutNow(term))
-    assert n1.core.role == FOLLOWER
+    assert n1.raft.role == FOLLOWER
     await n1.give("n2", TimeoutNow(2))
     assert n1.sent("n3", VoteRequest) == [VoteRequest(3, 0, 0, True)]
 
@@ -348,10 +348,10 @@ async def test_timeout_now_does_not_make_learner_campaign(subject):
     n1 = subject(listed=(first._replace(voter=False), *others))
     await n1.give("n2", append(1))
     await n1.give("n2", TimeoutNow(1))
-    assert n1.core.role == FOLLOWER
+    assert n1.raft.role == FOLLOWER
     await n1.give("n2", append(1, rows=((1, config_command(members(3))),)))
     await n1.give("n2", TimeoutNow(1))
-    assert n1.core.role == CANDIDATE
+    assert n1.raft.role == CANDIDATE
 
 
 async def test_best_transferee_is_never_a_learner(subject):
@@ -422,11 +422,11 @@ async def test_leadership_transfer_to_unreachable_node_is_aborted(three):
 
 
 async def test_timeout_now_is_accepted_only_from_leader(three):
-    term = three["n2"].engine.core.term
+    term = three["n2"].engine.raft.term
     three.inject("n3", "n2", TimeoutNow(term))
     await three.pass_s(0.2)
     assert three.leader.id == "n1"
-    assert three["n2"].engine.core.term == term
+    assert three["n2"].engine.raft.term == term
 
 
 async def test_drain_transfers_leadership_first(three):
@@ -454,12 +454,12 @@ async def test_election_counts_each_voter_once(five):
     five.isolate("n5")
     node = five["n5"]
     await five.until(lambda: not node.engine.consensus.is_leader_alive())
-    node.engine.core.elect_now()
+    node.engine.raft.elect_now()
     await five.pass_s(0.05)  # it asks for pre-votes
-    five.inject("n1", "n5", PreVoteReply(node.engine.core.term + 1, node.engine.core.term, True))
-    five.inject("n2", "n5", PreVoteReply(node.engine.core.term + 1, node.engine.core.term, True))
+    five.inject("n1", "n5", PreVoteReply(node.engine.raft.term + 1, node.engine.raft.term, True))
+    five.inject("n2", "n5", PreVoteReply(node.engine.raft.term + 1, node.engine.raft.term, True))
     await five.settle()
-    term = node.engine.core.term
+    term = node.engine.raft.term
     assert node.role == CANDIDATE
     for _ in range(5):
         five.inject("n1", "n5", VoteReply(term))
@@ -470,29 +470,29 @@ async def test_election_counts_each_voter_once(five):
 async def test_election_ignores_vote_of_non_member(three):
     three.isolate("n3")
     node = three["n3"]
-    term = node.engine.core.term
+    term = node.engine.raft.term
     await three.pass_s(0.6)
     three.inject("n1", "n3", PreVoteReply(term + 1, term, True))
     await three.pass_s(0.1)
-    three.inject("n9", "n3", VoteReply(node.engine.core.term))
+    three.inject("n9", "n3", VoteReply(node.engine.raft.term))
     await three.settle()
     assert node.role != LEADER
 
 
 async def test_rejoining_node_does_not_depose_healthy_leader(three):
-    term = three["n1"].engine.core.term
+    term = three["n1"].engine.raft.term
     three.isolate("n3")
     await three.pass_s(5.0)
     three.heal()
     await three.pass_s(2.0)
-    assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
+    assert (three["n1"].role, three["n1"].engine.raft.term) == (LEADER, term)
 
 
 async def test_vote_request_is_ignored_while_leader_is_alive(three):
-    term = three["n2"].engine.core.term
+    term = three["n2"].engine.raft.term
     three.inject("n3", "n2", VoteRequest(term + 7, 10**6, term + 6, False))
     await three.settle()
-    assert three["n2"].engine.core.term == term
+    assert three["n2"].engine.raft.term == term
 
 
 async def test_leader_without_majority_steps_down_within_two_seconds(three):
@@ -520,11 +520,11 @@ async def until_one_leads(group, seconds):
 @pytest.mark.parametrize("has_yielded", [False, True])
 async def test_election_retries_immediately_after_split_vote(three, has_yielded):
     if has_yielded:  # otherwise n3 lets n2 go first
-        three["n3"].engine.consensus.elections._yielded_term = three["n3"].engine.core.term + 1
+        three["n3"].engine.consensus.elections._yielded_term = three["n3"].engine.raft.term + 1
     await three.kill("n1")
     links = [three.hold("n2", "n3"), three.hold("n3", "n2")]
     for node in three.nodes.values():
-        node.engine.core.set_election_timer(0.01)
+        node.engine.raft.set_election_timer(0.01)
     await three.pass_s(0.015, step_s=0.015)
     for _question_then_answer in range(2):
         await three.deliver("n2", "n3", 1)
@@ -543,8 +543,8 @@ async def test_election_starts_on_up_to_date_node_after_stale_request(three):
     await three.settle()
     three.cut("n2", "n3"), three.connect("n2", "n3")
     await three.kill("n1")
-    three["n2"].engine.core.set_election_timer(0.01)
-    three["n3"].engine.core.set_election_timer(0.06)
+    three["n2"].engine.raft.set_election_timer(0.01)
+    three["n3"].engine.raft.set_election_timer(0.06)
     three.hold("n2", "n3")  # the request of n2 fails: n3 is busy
     await three.pass_s(0.03, step_s=0.01)
     three.link("n2", "n3").frames.clear()
@@ -569,17 +569,17 @@ async def test_election_replaces_silent_leader_within_two_seconds(three):
 
 
 async def test_single_broken_link_causes_no_election(three):
-    term = three["n1"].engine.core.term
+    term = three["n1"].engine.raft.term
     three.cut("n1", "n3")
     await three.pass_s(3.0)
-    assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
+    assert (three["n1"].role, three["n1"].engine.raft.term) == (LEADER, term)
 
 
 async def test_candidate_leads_only_after_its_vote_is_durable(three):
     for node in three.nodes.values():
         node.auto_sync = node.id == "n3"
     await three.kill("n1")
-    three["n3"].engine.core.set_election_timer(1e6)
+    three["n3"].engine.raft.set_election_timer(1e6)
     await three.pass_s(1.0)
     assert three["n2"].role != LEADER
     assert three["n3"].disk.voted_for != "n2"  # n2 has not asked for votes yet
@@ -590,7 +590,7 @@ async def test_candidate_leads_only_after_its_vote_is_durable(three):
 
 async def test_messages_that_a_dead_leader_has_left_in_its_sockets_do_not_delay_the_election(three):
     """On a slow link, the kernel needs seconds to send the megabytes of a killed process."""
-    term = three["n1"].engine.core.term
+    term = three["n1"].engine.raft.term
     await three.kill("n1")
     for _ in range(8):
         for follower in ("n2", "n3"):

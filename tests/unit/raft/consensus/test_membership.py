@@ -3,12 +3,10 @@
 import pytest
 from tests.support.virtual.raft_subject import append, members, noops
 
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.engine.api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.log_entries import config_command
-from raftq_cluster.backends.raft.messages import (
-    VoteReply,
-)
+from raftq_cluster.backends.raft.messages import VoteReply
 from raftq_cluster.core.machine import Machine
 
 pytestmark = pytest.mark.asyncio
@@ -50,9 +48,9 @@ async def test_promotion_is_committed_by_majority_of_new_list(subject):
     n1 = subject(3, 1)
     await change_members(n1, members(4))
     await n1.acknowledge("n2")
-    assert n1.core.commit_index == 1
+    assert n1.raft.commit_index == 1
     await n1.acknowledge("n4")
-    assert n1.core.commit_index == 2
+    assert n1.raft.commit_index == 2
 
 
 async def test_removed_voter_counts_for_neither_commit_nor_read(subject):
@@ -61,10 +59,10 @@ async def test_removed_voter_counts_for_neither_commit_nor_read(subject):
     read = n1.engine.confirm()
     await n1.acknowledge("n4")
     await n1.echo_round("n4")
-    assert (n1.core.commit_index, read.done()) == (1, False)
+    assert (n1.raft.commit_index, read.done()) == (1, False)
     await n1.acknowledge("n2")
     await n1.echo_round("n2")
-    assert (n1.core.commit_index, read.done()) == (2, True)
+    assert (n1.raft.commit_index, read.done()) == (2, True)
 
 
 async def test_member_that_is_added_again_starts_without_match(subject):
@@ -91,9 +89,9 @@ async def test_election_counts_by_last_list_in_log_even_if_uncommitted(subject, 
     await (n1.restart() if is_restarted else n1.follow(1))
     await n1.campaign()
     await n1.give("n2", VoteReply(2))
-    assert n1.core.role == CANDIDATE
+    assert n1.raft.role == CANDIDATE
     await n1.give("n4", VoteReply(2))
-    assert n1.core.role == LEADER
+    assert n1.raft.role == LEADER
 
 
 async def test_truncation_restores_list_before_truncated_entry(subject):
@@ -111,7 +109,7 @@ async def test_truncation_restores_list_that_is_applied(subject):
     rows = member_list(1, members(4)) + member_list(1, members(5))
     await n1.give("n2", append(1, rows=rows, commit=1))
     await n1.give("n3", append(2))
-    assert (n1.core.last_applied, n1.engine.members) == (1, members(5))
+    assert (n1.raft.last_applied, n1.engine.members) == (1, members(5))
     await n1.give("n3", append(2, after=(1, 1), rows=noops(2)))
     assert (n1.engine.config_index, n1.engine.members) == (1, members(4))
 
@@ -136,6 +134,6 @@ async def test_candidate_counts_no_vote_from_before_snapshot_with_other_members(
     remaining = tuple(member for member in members(6) if member.id != "n2")
     n1.engine.install(5, 1, Machine(), remaining)
     await n1.give("n3", VoteReply(2))
-    assert n1.core.role != LEADER
+    assert n1.raft.role != LEADER
     await n1.group.pass_s(0.1)
     await n1.lead()

@@ -58,7 +58,7 @@ async def test_read_is_not_confirmed_by_earlier_round_or_slow_frame(subject):
     second = n1.engine.confirm()
     await n1.group.settle()
     n1.engine.consensus.on_slow_frame("n2")
-    await n1.give("n2", HeartbeatAck(n1.core.term, 1))
+    await n1.give("n2", HeartbeatAck(n1.raft.term, 1))
     assert (first.done(), second.done()) == (True, False)
     await n1.echo_round("n2")
     assert second.done()
@@ -325,7 +325,7 @@ async def test_heartbeat_ack_of_other_term_confirms_no_read(three):
     three.isolate("n1")
     read = three["n1"].engine.confirm()
     await three.turn()
-    term = three["n1"].engine.core.term
+    term = three["n1"].engine.raft.term
     three.inject("n2", "n1", HeartbeatAck(term - 1, 10**6))
     three.inject("n2", "n1", HeartbeatAck(term + 1, 10**6))
     await three.settle()

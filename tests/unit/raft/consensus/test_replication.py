@@ -8,7 +8,7 @@ from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, noops
 
 from raftq_cluster.backends.raft.consensus import replication
-from raftq_cluster.backends.raft.consensus.core_api import LEADER
+from raftq_cluster.backends.raft.consensus.wrapper_api import LEADER
 from raftq_cluster.backends.raft.log_entries import NOOP
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
@@ -44,10 +44,10 @@ async def test_append_is_rejected_if_previous_entry_has_another_term(subject):
     await n1.follow(1, 2, 2)
     await n1.give("n3", append(4, after=(3, 3), rows=noops(4), commit=4))
     assert [reject.next for reject in n1.sent("n3", AppendReject)] == [2]
-    assert (n1.node.disk.memory.last_index, n1.core.commit_index) == (3, 0)
+    assert (n1.node.disk.memory.last_index, n1.raft.commit_index) == (3, 0)
     assert n1.sent("n3", AppendAck) == []
     await n1.give("n3", append(4, after=(1, 1), rows=noops(3, 3, 4), commit=4))
-    assert (terms_of(n1), n1.core.commit_index) == ([1, 3, 3, 4], 4)
+    assert (terms_of(n1), n1.raft.commit_index) == ([1, 3, 3, 4], 4)
 
 
 async def test_append_is_rejected_if_previous_entry_is_missing(subject):
@@ -55,9 +55,9 @@ async def test_append_is_rejected_if_previous_entry_is_missing(subject):
     await n1.follow(1)
     await n1.give("n3", append(2, after=(2, 1), rows=noops(2), commit=3))
     assert n1.sent("n3", AppendReject) == [AppendReject(2, 1, 0, 2)]
-    assert (terms_of(n1), n1.core.commit_index, acknowledged(n1, "n3")) == ([1], 0, [])
+    assert (terms_of(n1), n1.raft.commit_index, acknowledged(n1, "n3")) == ([1], 0, [])
     await n1.give("n3", append(2, after=(1, 1), rows=noops(1, 2), commit=3))
-    assert (terms_of(n1), n1.core.commit_index, acknowledged(n1, "n3")) == ([1, 1, 2], 3, [1, 3])
+    assert (terms_of(n1), n1.raft.commit_index, acknowledged(n1, "n3")) == ([1, 1, 2], 3, [1, 3])
 
 
 @pytest.mark.parametrize("prev_index", [1, 2])
@@ -67,7 +67,7 @@ async def test_rejected_append_verifies_nothing(subject, prev_index):
     await n1.follow(1)
     await n1.give("n3", append(2, after=(prev_index, 2), commit=2))
     await n1.give("n3", append(2, commit=2))
-    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0], 0)
+    assert (acknowledged(n1, "n3"), n1.raft.commit_index) == ([0], 0)
 
 
 async def test_duplicate_append_truncates_nothing(subject):
@@ -118,11 +118,11 @@ async def test_conflicting_entry_is_neither_acknowledged_nor_committed_until_rep
         await n1.give("n3", conflicting)
     assert terms_of(n1) == [1, 1]
     await n1.sync()
-    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1, 1], [0], 0)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.raft.commit_index) == ([1, 1], [0], 0)
     await n1.give("n3", conflicting)
-    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([2, 2], [0], 0)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.raft.commit_index) == ([2, 2], [0], 0)
     await n1.sync()
-    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0, 2], 2)
+    assert (acknowledged(n1, "n3"), n1.raft.commit_index) == ([0, 2], 2)
 
 
 async def test_follower_with_full_disk_neither_acknowledges_nor_commits(subject, monkeypatch):
@@ -134,11 +134,11 @@ async def test_follower_with_full_disk_neither_acknowledges_nor_commits(subject,
     with monkeypatch.context() as patch:
         patch.setattr(n1.engine.consensus._log, "reserve", reserve)
         await n1.give("n3", conflicting)
-    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([1], [0], 0)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.raft.commit_index) == ([1], [0], 0)
     assert n1.engine.consensus.lacks_disk_space
     reserve.assert_called_once_with(1, 1)
     await n1.give("n3", conflicting)
-    assert (terms_of(n1), acknowledged(n1, "n3"), n1.core.commit_index) == ([2], [0, 1], 1)
+    assert (terms_of(n1), acknowledged(n1, "n3"), n1.raft.commit_index) == ([2], [0, 1], 1)
 
 
 async def test_follower_accepts_no_entry_while_may_append_is_false(subject, monkeypatch):
@@ -155,10 +155,10 @@ async def test_follower_accepts_no_entry_while_may_append_is_false(subject, monk
 async def test_follower_commits_no_further_than_leader(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=noops(1, 1, 1)))
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     await n1.give("n2", append(1, after=(3, 1), commit=2))
     await n1.give("n3", append(2, after=(3, 1), commit=1))  # a new leader may know of fewer commits
-    assert n1.core.commit_index == 2
+    assert n1.raft.commit_index == 2
 
 
 @pytest.mark.parametrize("terms", [(2, 1), (1, 3), (0, 1)])
@@ -201,7 +201,7 @@ async def test_snapshot_verifies_no_entry_after_it(subject):
     await n1.give("n3", append(2))
     n1.engine.install(2, 1, Machine(), n1.group.members)
     await n1.group.settle()
-    assert (acknowledged(n1, "n3"), n1.core.commit_index) == ([0, 2], 2)
+    assert (acknowledged(n1, "n3"), n1.raft.commit_index) == ([0, 2], 2)
 
 
 async def test_durable_position_counts_only_what_no_leader_of_its_term_can_remove(subject):
@@ -227,7 +227,7 @@ async def test_follower_acknowledges_and_commits_only_what_this_leader_has_match
     await n1.follow(1, 2, 2)
     await n1.give("n3", append(3, after=(1, 1), commit=3))
     assert [ack.match for ack in n1.sent("n3", AppendAck)] == [1]
-    assert n1.core.commit_index == 1
+    assert n1.raft.commit_index == 1
 
 
 async def test_follower_acknowledges_only_when_term_is_durable(subject):
@@ -248,9 +248,9 @@ async def test_commit_requires_more_than_half_of_the_voters(subject, voters, lea
     n1 = subject(voters, learners)
     await n1.lead()
     await n1.acknowledge("n2", "n5", "n6", "n7")  # a voter, and three learners or strangers
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     await n1.acknowledge("n3")
-    assert n1.core.commit_index == n1.node.disk.memory.last_index
+    assert n1.raft.commit_index == n1.node.disk.memory.last_index
 
 
 async def test_leader_counts_itself_only_for_its_synced_entries(subject):
@@ -259,25 +259,25 @@ async def test_leader_counts_itself_only_for_its_synced_entries(subject):
     await n1.follow(1)
     await n1.campaign()
     n1.node.auto_sync = False
-    await n1.give("n2", VoteReply(n1.core.term))
+    await n1.give("n2", VoteReply(n1.raft.term))
     await n1.acknowledge("n2")
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     n1.node.disk.complete_sync()
-    assert n1.core.commit_index == 2
+    assert n1.raft.commit_index == 2
 
 
 @pytest.mark.parametrize("voters", [2, 3, 4, 5, 6, 7])
 async def test_commit_index_is_highest_index_on_a_majority(subject, voters):
     n1 = subject(voters)
     await n1.lead()
-    n1.core.append(bytes((NOOP,)))
+    n1.raft.append(bytes((NOOP,)))
     await n1.group.pass_s(0.05)
     *others, last = [f"n{number + 2}" for number in range(voters // 2)]
     await n1.acknowledge(*others, index=2)
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     for index in 1, 2:
         await n1.acknowledge(last, index=index)
-        assert n1.core.commit_index == index
+        assert n1.raft.commit_index == index
 
 
 async def test_entry_of_earlier_term_commits_only_with_one_of_current_term(subject):
@@ -285,9 +285,9 @@ async def test_entry_of_earlier_term_commits_only_with_one_of_current_term(subje
     await n1.follow(1)
     await n1.lead()
     await n1.acknowledge("n2", "n3", index=1)
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     await n1.acknowledge("n2", index=2)
-    assert n1.core.commit_index == 2
+    assert n1.raft.commit_index == 2
 
 
 async def test_leader_forgets_matches_of_its_earlier_term(subject):
@@ -301,9 +301,9 @@ async def test_leader_forgets_matches_of_its_earlier_term(subject):
     await n1.lead()  # its no-op is another entry 3
     await n1.give("n2", AppendAck(2, 1, 0, 3))
     await n1.acknowledge("n4")
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     await n1.acknowledge("n2")
-    assert n1.core.commit_index == 3
+    assert n1.raft.commit_index == 3
 
 
 async def test_leader_counts_only_acknowledgements_as_matches(subject):
@@ -313,9 +313,9 @@ async def test_leader_counts_only_acknowledgements_as_matches(subject):
     await n1.give("n2", AppendReject(1, 1, 0, 2))
     n1.engine.consensus.replication.on_snapshot_delivered("n2", 1)
     await n1.group.pass_s(0.1)
-    assert n1.core.commit_index == 0
+    assert n1.raft.commit_index == 0
     await n1.acknowledge("n2")
-    assert n1.core.commit_index == 1
+    assert n1.raft.commit_index == 1
 
 
 async def test_leader_stops_on_acknowledgement_beyond_its_log(subject):
@@ -359,7 +359,7 @@ async def test_leader_sends_one_probe_and_then_a_window_of_entries(subject, monk
     n1 = subject()
     await n1.lead()
     for _ in range(5):
-        n1.core.append(bytes((NOOP,)))
+        n1.raft.append(bytes((NOOP,)))
     for match in range(3):
         if match:
             await n1.acknowledge("n2", index=match)
@@ -450,20 +450,20 @@ async def test_commit_of_earlier_term_entry_requires_current_term_entry(three):
     three.isolate("n1")
     told = three.submit("n1", put("a"))
     for other in (follower, three["n3"]):
-        other.engine.core.set_election_timer(1e6)
+        other.engine.raft.set_election_timer(1e6)
         other.auto_sync = False
     await three.pass_s(2.0)  # it steps down
     three.heal()
-    leader.engine.core.elect_now()
+    leader.engine.raft.elect_now()
     while leader.role != LEADER:
         await three.pass_s(0.05)
         if leader.role != LEADER and follower.disk.is_syncing:
             follower.disk.complete_sync()  # its vote
     index = leader.disk.memory.last_index - 1
-    three.inject("n2", "n1", AppendAck(leader.engine.core.term, 1, 0, index))
+    three.inject("n2", "n1", AppendAck(leader.engine.raft.term, 1, 0, index))
     await three.settle()
     # Another leader could yet replace the entry.
-    assert leader.engine.core.commit_index == index - 1
+    assert leader.engine.raft.commit_index == index - 1
     assert told.calls == []
     follower.auto_sync = True
     await three.settle()
@@ -531,7 +531,7 @@ async def test_leader_ignores_acknowledgement_of_older_term(five):
     told = five.submit("n1", put("a"))
     await five.settle()
     last = five["n1"].disk.memory.last_index
-    term = five["n1"].engine.core.term
+    term = five["n1"].engine.raft.term
     for follower in ("n2", "n3", "n4", "n5"):
         five.inject(follower, "n1", AppendAck(term - 1, 1, 0, last))
     await five.settle()
@@ -544,7 +544,7 @@ async def test_follower_truncates_only_after_term_is_durable(three):
     three.hold("n3", "n1")  # what n1 proposes now is on the disk of n3 and not committed
     three.submit("n1", put("a"))
     await three.settle()
-    term, last = node.engine.core.term, node.disk.memory.last_index
+    term, last = node.engine.raft.term, node.disk.memory.last_index
     told = node.engine.consensus.durable_position()
     assert told == (term, last)
     node.auto_sync = False
@@ -552,7 +552,7 @@ async def test_follower_truncates_only_after_term_is_durable(three):
     cut = AppendEntries(term + 1, 1, 0, 0, last - 1, term, True, ((term + 1, b"\x01"),))
     three.inject("n2", "n3", cut)
     await three.turn()
-    assert (node.engine.core.term, node.disk.memory.last_term) == (term + 1, term)
+    assert (node.engine.raft.term, node.disk.memory.last_term) == (term + 1, term)
     node.disk.complete_sync()
     three.inject("n2", "n3", cut)
     await three.turn()
@@ -576,7 +576,7 @@ async def test_snapshot_chunk_commits_nothing(three):
     lost = three.submit("n1", put("lost"))
     await three.settle()
     before = three["n1"].applier.index
-    term = three["n1"].engine.core.term + 1
+    term = three["n1"].engine.raft.term + 1
     three.inject("n2", "n1", AppendEntries(term, 1, 0, 0, 0, 0, True, ()))
     three.inject("n2", "n1", SnapshotChunk(term, 100, term, 1_000, 0, b"x"))
     await three.settle()
@@ -589,7 +589,7 @@ async def test_heartbeat_of_later_term_commits_no_unverified_entry(three):
     lost = three.submit("n1", put("lost"))
     await three.settle()
     before = three["n1"].applier.index
-    term = three["n1"].engine.core.term + 1
+    term = three["n1"].engine.raft.term + 1
     three.inject("n2", "n1", AppendEntries(term, 1, 0, 10**6, 1, 1, True, ()))
     await three.settle()
     assert three["n1"].applier.index == before
@@ -598,12 +598,12 @@ async def test_heartbeat_of_later_term_commits_no_unverified_entry(three):
 
 async def test_leader_syncing_first_commits_on_acknowledgement(three):
     leader = three["n1"].engine
-    before = leader.core.commit_index
+    before = leader.raft.commit_index
     three["n2"].auto_sync = three["n3"].auto_sync = False
     told = three.submit("n1", put("a"))
     await three.settle()
     assert leader.consensus.needs_peer_acks
-    assert leader.core.commit_index == before
+    assert leader.raft.commit_index == before
     three["n2"].auto_sync = True
     await three.settle()
     assert [type(outcome) for outcome in told.outcomes] == [Modified]

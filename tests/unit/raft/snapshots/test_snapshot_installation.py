@@ -47,7 +47,7 @@ async def test_chunk_is_accepted_only_from_current_leader_even_if_its_heartbeat_
     n1 = subject()
     await n1.give("n2", append(1))
     await n1.give("n3", append(2))
-    n1.group.seconds += n1.core.min_election_s + 0.01
+    n1.group.seconds += n1.raft.min_election_s + 0.01
     senders = ("n2", 1), ("n2", 2), ("n3", 1), ("n3", 2)
     assert [sender for sender in senders if is_chunk_accepted(n1, *sender)] == [("n3", 2)]
 
@@ -67,9 +67,9 @@ async def test_snapshot_of_committed_entry_is_ignored(subject):
     before, state = n1.node.applier.machine, Machine()
     for index in 1, 2:
         assert not n1.engine.install(index, 1, state, n1.group.members)
-    assert (n1.core.last_applied, n1.node.applier.machine) == (2, before)
+    assert (n1.raft.last_applied, n1.node.applier.machine) == (2, before)
     assert n1.engine.install(3, 1, state, n1.group.members)
-    assert (n1.core.last_applied, n1.node.applier.machine) == (3, state)
+    assert (n1.raft.last_applied, n1.node.applier.machine) == (3, state)
 
 
 async def test_snapshot_is_ignored_below_commit_index_of_paused_node(subject):
@@ -77,7 +77,7 @@ async def test_snapshot_is_ignored_below_commit_index_of_paused_node(subject):
     n1.engine.pause_applying(True)
     await n1.give("n2", append(1, rows=noops(1, 1), commit=2))
     assert not n1.engine.install(1, 1, Machine(), n1.group.members)
-    assert (n1.core.last_applied, n1.core.commit_index) == (0, 2)
+    assert (n1.raft.last_applied, n1.raft.commit_index) == (0, 2)
 
 
 async def test_snapshot_is_ignored_by_stopped_engine(subject):
@@ -107,7 +107,7 @@ async def test_entries_after_snapshot_are_acknowledged_and_applied_only_once_mat
     await n1.give("n3", append(2))
     n1.engine.install(2, 1, machine_with(2, ["a"]), n1.group.members)
     await n1.group.settle()
-    assert (n1.sent("n3", AppendAck)[-1].match, n1.core.commit_index) == (2, 2)
+    assert (n1.sent("n3", AppendAck)[-1].match, n1.raft.commit_index) == (2, 2)
     await n1.give("n3", append(2, after=(3, 1), commit=3))
     assert list(n1.node.applier.machine.tasks) == ["a", "b"]
 

@@ -124,7 +124,7 @@ class ClockMonitor:
         """Adapt Raft's timers, log changes of this node's clock state, and transfer leadership if its clock is off."""
         self._note_leader()
         round_trip_s = self._offsets.quorum_round_trip_s(self.engine.consensus.voters)
-        self.engine.core.set_round_trip(min(round_trip_s, MAX_ROUND_TRIP_S))
+        self.engine.raft.set_round_trip(min(round_trip_s, MAX_ROUND_TRIP_S))
         verdict = self.verdict()
         previous_state = self.latest.state_of(self._me)
         self.latest = verdict

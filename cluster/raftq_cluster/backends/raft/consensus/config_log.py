@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftq_cluster.backends.raft.consensus.configuration import Configuration
-from raftq_cluster.backends.raft.consensus.core_api import Log
+from raftq_cluster.backends.raft.consensus.wrapper_api import Log
 from raftq_cluster.backends.raft.log_entries import (
     CONFIG,
     FORMAT,
@@ -29,7 +29,7 @@ class _FormatSwitch(NamedTuple):
 
 
 class ConfigLog:
-    """Wraps a ``core_api.Log`` and watches its ``CONFIG`` and ``FORMAT`` entries.
+    """Wraps a ``wrapper_api.Log`` and watches its ``CONFIG`` and ``FORMAT`` entries.
 
     The snapshot that precedes the log provides the initial member list (``base``) and format (``log_format``).
 

@@ -1,8 +1,8 @@
 """Run Raft between this node and its peers.
 
-PySyncObj runs only elections and timers, behind the wrapper ``pysyncobj_core``, which the code calls the *core*.
+PySyncObj runs only elections and timers, behind the class ``RaftWrapper``.
 ``Consensus`` adds the rest of Raft, and the safety checks that the library lacks, which decision 1 in
-``cluster/decisions`` lists. Each message from a peer is checked before the core gets it.
+``cluster/decisions`` lists. Each message from a peer is checked before the wrapper gets it.
 In each iteration of its loop, the engine calls ``tick`` and then ``send_round``.
 
 Outgoing messages are sent at different times:
@@ -19,13 +19,13 @@ from typing import Any, Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.configuration import Configuration, find, majority_of
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE
 from raftq_cluster.backends.raft.consensus.elections import Elections
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.log_matching import check_append
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.consensus.replication import Replication, SnapshotTransfer
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE
 from raftq_cluster.backends.raft.log_entries import format_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
@@ -68,7 +68,7 @@ class Consensus:
         self._may_append = environment.may_append
         self.lacks_disk_space = False  # True if our disk had no room for the latest entries
         self._new_log_format = environment.new_log_format
-        self.core = RaftCore(
+        self.raft = RaftWrapper(
             me,
             log,
             self,
@@ -124,18 +124,18 @@ class Consensus:
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader, as far as it knows."""
-        return self.core.is_leader
+        return self.raft.is_leader
 
     @property
     def leader(self) -> str:
         """The id of the current leader; "" if none is known or it has been silent for an election timeout."""
         if self.is_leader:
             return self.me
-        return self.core.leader if self.is_leader_alive() else ""
+        return self.raft.leader if self.is_leader_alive() else ""
 
     @property
     def term(self) -> int:
-        return self.core.term
+        return self.raft.term
 
     @property
     def is_term_durable(self) -> bool:
@@ -146,12 +146,12 @@ class Consensus:
     def needs_peer_acks(self) -> bool:
         """Whether this node is a leader that cannot commit more until a peer acknowledges more entries."""
         is_leading_peers = bool(self.leading_term) and not self.is_alone
-        return is_leading_peers and not self.replication.any_match_above(self.core.commit_index)
+        return is_leading_peers and not self.replication.any_match_above(self.raft.commit_index)
 
     def is_recently_active(self, peer: str) -> bool:
         """Return whether a peer is connected and has replied to this leader within an election timeout."""
         progress = self.replication.of(peer)
-        since_s = self._monotonic() - self.core.min_election_s
+        since_s = self._monotonic() - self.raft.min_election_s
         return progress is not None and progress.is_up and progress.heard_s >= since_s
 
     def is_leader_alive(self) -> bool:
@@ -164,7 +164,7 @@ class Consensus:
             live = sum(peer == self.me or self.is_recently_active(peer) for peer in self.voters)
             return live >= majority_of(len(self.voters))
         silent_s = self._monotonic() - self._leader_seen_s
-        return bool(self.core.leader) and silent_s < self.core.min_election_s
+        return bool(self.raft.leader) and silent_s < self.raft.min_election_s
 
     def match_index(self, peer: str) -> int:
         """Return a peer's match index: the last entry of this leader's log that is known to be on the peer's disk."""
@@ -175,7 +175,7 @@ class Consensus:
         """Return whether the entry that this node has appended at ``index``, as leader of ``term``, is still there."""
         # A leader's entry cannot be replaced during its own term. Test the term first, because ``holds`` is false for
         # an entry that has been compacted.
-        return term == self.core.term or self._log.memory.holds(index, term)
+        return term == self.raft.term or self._log.memory.holds(index, term)
 
     def durable_position(self) -> tuple[int, int] | None:
         """Return the current term and the last durable log index, or None while the term is not on disk.
@@ -186,7 +186,7 @@ class Consensus:
         an older copy is that this node later reports a lower ``last_position`` (see ``peer_positions``).
         """
         log = self._log
-        term = self.core.term
+        term = self.raft.term
         if not log.vote_is_durable:
             return None
         verified = self._verified if self._following_term == term else 0
@@ -194,7 +194,7 @@ class Consensus:
 
     def last_position(self) -> tuple[int, int]:
         """Return the current term and the last index of the log."""
-        return self.core.term, self._log.memory.last_index
+        return self.raft.term, self._log.memory.last_index
 
     def best_transferee(self, max_lag: float = float("inf")) -> str:
         """Return the best voter for a leadership transfer; "" if no live voter is within ``max_lag`` entries.
@@ -211,14 +211,14 @@ class Consensus:
     # --- the round ----------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advance the commit index, and run the core's timers (election, heartbeat, step-down) if one is due."""
-        core = self.core
+        """Advance the commit index, and run the wrapper's timers (election, heartbeat, step-down) if one is due."""
+        raft = self.raft
         # The commit index is capped at what is on disk, so raise it again in case a sync has finished.
-        core.raise_commit(self._verified_commit)
-        if self.leading_term and core.is_leader and core.commit_index < self._log.durable_index:
+        raft.raise_commit(self._verified_commit)
+        if self.leading_term and raft.is_leader and raft.commit_index < self._log.durable_index:
             self._advance_commit()
-        if core.due_in_s() <= 0:
-            core.tick()
+        if raft.due_in_s() <= 0:
+            raft.tick()
         self.update_leadership()
 
     def _advance_commit(self) -> None:
@@ -226,24 +226,24 @@ class Consensus:
 
         Do nothing if that entry is from an earlier term (Raft paper, 5.4.2).
         """
-        core = self.core
+        raft = self.raft
         log = self._log
         match_indexes = [
             log.durable_index if peer == self.me else self.match_index(peer) for peer in self.voters
         ]
         match_indexes.sort(reverse=True)
         index = match_indexes[len(match_indexes) // 2]  # the highest index that a majority has
-        if index > core.commit_index and log.memory.term_at(index) == core.term:
-            core.raise_commit(index)
+        if index > raft.commit_index and log.memory.term_at(index) == raft.term:
+            raft.raise_commit(index)
 
     def finish_election(self) -> None:
         """Become the leader if this node has won an election and was waiting for its vote to reach the disk."""
-        self.core.finish_election()
+        self.raft.finish_election()
         self.update_leadership()
 
     def update_leadership(self) -> None:
         """Set up or discard the leader's replication and read state, if this node has gained or lost the leadership."""
-        term = self.core.term if self.is_leader else 0
+        term = self.raft.term if self.is_leader else 0
         if term == self.leading_term:
             return
         self.leading_term = term
@@ -253,8 +253,8 @@ class Consensus:
             self._last_append = None
             # Every new leader begins by appending a no-op. If that is at index 1, the cluster is new, so also append
             # the log format that the cluster will use.
-            if self.core.noop_index == 1 and self._new_log_format > self._log.log_format:
-                self.core.append(format_command(self._new_log_format))
+            if self.raft.noop_index == 1 and self._new_log_format > self._log.log_format:
+                self.raft.append(format_command(self._new_log_format))
         else:
             self.replication.end()
 
@@ -263,9 +263,9 @@ class Consensus:
         self._verified_commit = max(self._verified_commit, index)
         self._verified = max(self._verified, index)
         self._is_ack_owed = True
-        if self.core.role == CANDIDATE:
-            # The snapshot may have changed the voters, and the core cannot take back the vote of one that is gone.
-            self.core.step_down(self.core.term)
+        if self.raft.role == CANDIDATE:
+            # The snapshot may have changed the voters, and the wrapper cannot take back the vote of one that is gone.
+            self.raft.step_down(self.raft.term)
 
     def send_round(self) -> None:
         """Send the pending messages.
@@ -280,18 +280,18 @@ class Consensus:
             if self.reads.is_waiting and (leader := self.leader):
                 self.reads.ask(leader, self._monotonic())
         if self.elections.unsent:
-            self.elections.send_queued(self.core)
+            self.elections.send_queued(self.raft)
 
     def _send_as_leader(self) -> None:
-        core = self.core
+        raft = self.raft
         reads = self.reads
         # Confirm no reads until this leader's initial no-op is committed. Before that, its commit index may be out of
         # date (Raft thesis 6.4).
-        if reads.is_waiting and core.commit_index >= core.noop_index:
-            reads.begin_round(core.commit_index)
+        if reads.is_waiting and raft.commit_index >= raft.noop_index:
+            reads.begin_round(raft.commit_index)
         self.replication.push(
-            core.term,
-            core.commit_index,
+            raft.term,
+            raft.commit_index,
             reads.round,
             self._monotonic(),
             is_heartbeat=self._is_heartbeat_due,
@@ -322,7 +322,7 @@ class Consensus:
         """
         log = self._log
         append = self._last_append
-        if append is None or append.term != self.core.term or not log.vote_is_durable:
+        if append is None or append.term != self.raft.term or not log.vote_is_durable:
             return
         match = min(self._verified, log.durable_index)
         is_all_on_disk = match == self._verified
@@ -330,7 +330,7 @@ class Consensus:
             self._acked = match
             # If some entries are not on disk yet, send another acknowledgement after their sync.
             self._is_ack_owed = not is_all_on_disk
-            self._send(self.core.leader, AppendAck(append.term, append.epoch, append.round, match))
+            self._send(self.raft.leader, AppendAck(append.term, append.epoch, append.round, match))
 
     # --- connections and members --------------------------------------------------------------
 
@@ -343,30 +343,30 @@ class Consensus:
         if is_outbound:
             self._connected.discard(peer)
             self.replication.on_down(peer)
-        if self.is_leader or peer != self.core.leader:
+        if self.is_leader or peer != self.raft.leader:
             return
         # The leader may be dead, so request pre-votes soon. If only this link is broken, the other voters refuse them.
         self._leader_seen_s = -float("inf")
-        self.core.set_election_timer(self.elections.leader_loss_delay_s())
+        self.raft.set_election_timer(self.elections.leader_loss_delay_s())
 
     def on_slow_frame(self, peer: str) -> None:
         """Count a partly received frame as a sign of life, because heartbeats and replies are queued behind it."""
-        core = self.core
-        if self._is_current_reply(peer, core.term):
-            self._on_heartbeat_ack(peer, HeartbeatAck(core.term, 0))
-        elif peer == core.leader and peer in self._connected:
+        raft = self.raft
+        if self._is_current_reply(peer, raft.term):
+            self._on_heartbeat_ack(peer, HeartbeatAck(raft.term, 0))
+        elif peer == raft.leader and peer in self._connected:
             self._leader_seen_s = self._monotonic()
-            core.set_election_timer()
+            raft.set_election_timer()
             # The 0 is the ReadIndex round. It makes the reply a mere sign of life, which confirms no reads.
-            self._send(peer, HeartbeatAck(core.term, 0))
+            self._send(peer, HeartbeatAck(raft.term, 0))
 
     def apply_configuration(self) -> None:
-        """Pass the current member list on to the core, the elections and the replication."""
+        """Pass the current member list on to the wrapper, the elections and the replication."""
         members = self._log.members
         self.voters = [member.id for member in members if member.voter]
         self.is_alone = self.voters == [self.me]
         others = [member for member in members if member.id != self.me]
-        self.core.set_members(
+        self.raft.set_members(
             [member.id for member in others if member.voter],
             [member.id for member in others if not member.voter],
         )
@@ -392,16 +392,16 @@ class Consensus:
 
     def _on_append(self, leader: str, append: AppendEntries) -> None:
         """Accept the sender as the leader, append its new entries, advance the commit index, and reply."""
-        core = self.core
-        if append.term < core.term:
-            self._send(leader, HigherTerm(core.term))
+        raft = self.raft
+        if append.term < raft.term:
+            self._send(leader, HigherTerm(raft.term))
             return
-        if append.term == core.term and core.is_leader:
-            raise TwoLeadersError(f"{leader} is also the leader of term {core.term}")
+        if append.term == raft.term and raft.is_leader:
+            raise TwoLeadersError(f"{leader} is also the leader of term {raft.term}")
         if append.term != self._following_term:
             self._start_following(append.term)
         verified, retry_from, prev_index, rows = check_append(
-            self._log.memory, core.commit_index, append
+            self._log.memory, raft.commit_index, append
         )
         # Ignore the new entries (``rows``) in two cases: the disk is full, or they would overwrite entries while the
         # leader's term is not on disk yet. This node then rejects the next heartbeat, so the leader resends them.
@@ -415,18 +415,18 @@ class Consensus:
                 verified = 0
                 append = append._replace(wants_ack=False)
         if leader in self._connected:
-            core.receive_append(leader, append.term, prev_index, rows)
+            raft.receive_append(leader, append.term, prev_index, rows)
             self._leader_seen_s = self._monotonic()
         else:
             # The connection to the leader is down, so do not restart the election timer. The leader may be dead: its
             # kernel still sends buffered messages after the process is killed.
-            due_in_s = core.due_in_s()
-            core.receive_append(leader, append.term, prev_index, rows)
-            core.set_election_timer(due_in_s)
+            due_in_s = raft.due_in_s()
+            raft.receive_append(leader, append.term, prev_index, rows)
+            raft.set_election_timer(due_in_s)
         self.update_leadership()
         # Commit only as far as this log is known to match the leader's (Raft, figure 2).
         self._verified_commit = max(self._verified_commit, min(append.commit, verified))
-        core.raise_commit(self._verified_commit)
+        raft.raise_commit(self._verified_commit)
         self._reply_to_append(leader, append, verified, retry_from)
 
     def _start_following(self, term: int) -> None:
@@ -443,7 +443,7 @@ class Consensus:
         rolled back, and reject the node (see the module ``peer_positions``).
         """
         is_truncating = prev_index < self._log.memory.last_index
-        return not is_truncating or (term == self.core.term and self.is_term_durable)
+        return not is_truncating or (term == self.raft.term and self.is_term_durable)
 
     def _try_reserve(self, rows: tuple[tuple[int, bytes], ...]) -> bool:
         size_bytes = sum(len(command) for _term, command in rows)
@@ -481,11 +481,11 @@ class Consensus:
             raise TwoLeadersError(f"{peer} acknowledges entry {ack.match}, which is not in the log")
         self._note_reply(peer, ack.round)
         self.replication.on_ack(peer, ack.epoch, ack.match)
-        self.core.heard_from(peer)
+        self.raft.heard_from(peer)
         progress = self.replication.of(peer)
         assert progress is not None
         # Wake the engine only if this reply may let it commit entries, send more entries, or confirm reads.
-        is_for_commit = ack.match > self.core.commit_index
+        is_for_commit = ack.match > self.raft.commit_index
         if is_for_commit or progress.next <= self._log.memory.last_index or self.reads.is_waiting:
             self.needs_round = True
 
@@ -493,16 +493,16 @@ class Consensus:
         if self._is_current_reply(peer, reject.term):
             self._note_reply(peer, reject.round)
             self.replication.on_reject(peer, reject.epoch, reject.next)
-            self.core.heard_from(peer)
+            self.raft.heard_from(peer)
 
     def _on_heartbeat_ack(self, peer: str, ack: HeartbeatAck) -> None:
         if self._is_current_reply(peer, ack.term):
             self._note_reply(peer, ack.round)
-            self.core.heard_from(peer)
+            self.raft.heard_from(peer)
 
     def _is_current_reply(self, peer: str, term: int) -> bool:
         """Return whether a reply comes from a member and belongs to this node's current term as the leader."""
-        is_current_term = bool(self.leading_term) and term == self.leading_term == self.core.term
+        is_current_term = bool(self.leading_term) and term == self.leading_term == self.raft.term
         return is_current_term and self.replication.of(peer) is not None
 
     def _note_reply(self, peer: str, read_round: int) -> None:
@@ -513,34 +513,34 @@ class Consensus:
         progress.round = max(progress.round, read_round)
 
     def _on_higher_term(self, peer: str, message: HigherTerm) -> None:
-        if message.term > self.core.term and find(self._log.members, peer) is not None:
-            self.core.step_down(message.term)
+        if message.term > self.raft.term and find(self._log.members, peer) is not None:
+            self.raft.step_down(message.term)
             self.update_leadership()
 
     # --- messages: elections ------------------------------------------------------------------
 
     def _on_pre_vote_request(self, candidate: str, request: PreVoteRequest) -> None:
         self.elections.on_pre_vote_request(
-            candidate, request, self.core, is_leader_alive=self.is_leader_alive()
+            candidate, request, self.raft, is_leader_alive=self.is_leader_alive()
         )
 
     def _on_pre_vote(self, voter: str, reply: PreVoteReply) -> None:
-        self.elections.on_pre_vote(voter, reply, self.core, is_leader_alive=self.is_leader_alive())
+        self.elections.on_pre_vote(voter, reply, self.raft, is_leader_alive=self.is_leader_alive())
 
     def _on_vote_request(self, candidate: str, request: VoteRequest) -> None:
         self.elections.on_vote_request(
-            candidate, request, self.core, is_leader_alive=self.is_leader_alive()
+            candidate, request, self.raft, is_leader_alive=self.is_leader_alive()
         )
         self.update_leadership()
 
     def _on_vote(self, voter: str, vote: VoteReply) -> None:
-        self.elections.on_vote(voter, vote, self.core)
+        self.elections.on_vote(voter, vote, self.raft)
         self.update_leadership()
 
     def _on_timeout_now(self, leader: str, message: TimeoutNow) -> None:
-        if message.term == self.core.term and leader == self.core.leader:
+        if message.term == self.raft.term and leader == self.raft.leader:
             self.elections.allow_transfer(message.term)
-            self.core.receive_timeout_now(leader, message.term)
+            self.raft.receive_timeout_now(leader, message.term)
 
     # --- messages: reads ----------------------------------------------------------------------
 
@@ -551,10 +551,10 @@ class Consensus:
     def _on_read_index_reply(self, _peer: str, reply: ReadIndexReply) -> None:
         self.reads.on_response(reply.number, reply.read_index)
 
-    # --- for the core (CoreCallbacks) ---------------------------------------------------------
+    # --- for the wrapper (WrapperCallbacks) ---------------------------------------------------------
 
     def may_elect(self) -> bool:
-        return self.elections.may_elect(self.core)
+        return self.elections.may_elect(self.raft)
 
     def heartbeat(self) -> None:
         self._is_heartbeat_due = True

@@ -5,9 +5,9 @@ node refuses to vote while its leader is alive. Each voter's vote counts only on
 
 An election goes back and forth between PySyncObj and this module:
 
-1. The core's election timer expires, and it calls ``may_elect``. That requests pre-votes, and returns False.
+1. The wrapper's election timer expires, and it calls ``may_elect``. That requests pre-votes, and returns False.
 2. When a majority has granted them, ``on_pre_vote`` expires the timer again. This time ``may_elect`` returns True.
-3. The core raises its term and calls ``ask_vote`` for each voter. ``on_vote`` passes the votes to the core.
+3. The wrapper raises its term and calls ``ask_vote`` for each voter. ``on_vote`` passes the votes to the wrapper.
 
 An election that the leader has asked for, to transfer leadership, is forced: it needs no pre-votes. Votes and
 vote requests are sent only when this node's own term and vote are on disk.
@@ -30,8 +30,8 @@ from operator import itemgetter
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
-from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER, Log
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
+from raftq_cluster.backends.raft.consensus.wrapper_api import CANDIDATE, LEADER, Log
 from raftq_cluster.backends.raft.messages import (
     Message,
     PreVoteReply,
@@ -105,40 +105,40 @@ class Elections:
 
     # --- candidate ------------------------------------------------------------------------------
 
-    def may_elect(self, core: RaftCore) -> bool:
-        """Return whether the Raft core should start an election now.
+    def may_elect(self, raft: RaftWrapper) -> bool:
+        """Return whether the Raft wrapper should start an election now.
 
         Before returning False, restart the election timer. If this node could campaign but lacks a majority of
         pre-votes, also request pre-votes.
         """
         if self._me not in self._voters:
-            core.set_election_timer()
+            raft.set_election_timer()
             return False
-        is_forced = self._transfer_term > 0 and self._transfer_term == core.term
-        if not is_forced and (self._awaits_votes(core) or not self._may_lead()):
-            core.set_election_timer()
+        is_forced = self._transfer_term > 0 and self._transfer_term == raft.term
+        if not is_forced and (self._awaits_votes(raft) or not self._may_lead()):
+            raft.set_election_timer()
             return False
-        if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
-            self._begin_election(core.term + 1, is_forced=is_forced)
+        if is_forced or len(self._voters) == 1 or self._has_pre_votes(raft.term + 1):
+            self._begin_election(raft.term + 1, is_forced=is_forced)
             return True
-        self._retry_after(core, round_trips=1)
-        self._request_pre_votes(core)
+        self._retry_after(raft, round_trips=1)
+        self._request_pre_votes(raft)
         return False
 
-    def _retry_after(self, core: RaftCore, *, round_trips: int) -> None:
+    def _retry_after(self, raft: RaftWrapper, *, round_trips: int) -> None:
         delay_s = self._random_between(MIN_PRE_VOTE_RETRY_S, MAX_PRE_VOTE_RETRY_S)
-        core.set_election_timer(delay_s + round_trips * core.round_trip_s)
+        raft.set_election_timer(delay_s + round_trips * raft.round_trip_s)
 
-    def _awaits_votes(self, core: RaftCore) -> bool:
+    def _awaits_votes(self, raft: RaftWrapper) -> bool:
         """Return whether the election of the current term may still be waiting for a disk or for the network."""
         if not self._log.vote_is_durable:
             return True
-        if core.leader:  # the election is decided
+        if raft.leader:  # the election is decided
             return False
         term, until_s = self._vote_wait
         # ``send_queued`` sets the deadline ``until_s`` when it sends this node's vote or vote requests. If they are
         # still in ``unsent``, there is no deadline yet, but the election is in progress.
-        return bool(self.unsent) or (term == core.term and self._monotonic() < until_s)
+        return bool(self.unsent) or (term == raft.term and self._monotonic() < until_s)
 
     def _begin_election(self, term: int, *, is_forced: bool) -> None:
         self.count += 1
@@ -152,8 +152,8 @@ class Elections:
         granted = self._pre_votes & self._voters
         return self._pre_vote_term == term and len(granted) >= majority_of(len(self._voters))
 
-    def _request_pre_votes(self, core: RaftCore) -> None:
-        self._pre_vote_term = core.term + 1
+    def _request_pre_votes(self, raft: RaftWrapper) -> None:
+        self._pre_vote_term = raft.term + 1
         self._pre_votes = {self._me}
         request = PreVoteRequest(
             self._pre_vote_term, self._log.memory.last_index, self._log.memory.last_term
@@ -162,21 +162,21 @@ class Elections:
             self._send(voter, request)
 
     def on_pre_vote(
-        self, voter: str, reply: PreVoteReply, core: RaftCore, *, is_leader_alive: bool
+        self, voter: str, reply: PreVoteReply, raft: RaftWrapper, *, is_leader_alive: bool
     ) -> None:
         """Count a pre-vote. ``is_leader_alive`` is whether this node believes that a leader is alive."""
-        if reply.term > core.term:
+        if reply.term > raft.term:
             # Adopt the higher term only if no leader is alive. Otherwise a late reply would make this node reject a
             # working leader.
             if not is_leader_alive:
-                core.step_down(reply.term)
+                raft.step_down(reply.term)
             return
-        if not reply.is_granted or core.role == LEADER or is_leader_alive:
+        if not reply.is_granted or raft.role == LEADER or is_leader_alive:
             return
-        if reply.asked_term == self._pre_vote_term == core.term + 1:
+        if reply.asked_term == self._pre_vote_term == raft.term + 1:
             self._pre_votes.add(voter)
             if self._has_pre_votes(self._pre_vote_term):
-                core.elect_now()
+                raft.elect_now()
 
     def ask_vote(self, voter: str, term: int) -> None:
         """Queue a vote request, to be sent when this node's own vote is on disk."""
@@ -186,67 +186,67 @@ class Elections:
         )
         self.unsent.append((voter, request, term))
 
-    def on_vote(self, voter: str, vote: VoteReply, core: RaftCore) -> None:
+    def on_vote(self, voter: str, vote: VoteReply, raft: RaftWrapper) -> None:
         """Count a vote, once for each voter."""
-        is_current_election = core.role == CANDIDATE and vote.term == core.term == self._vote_term
+        is_current_election = raft.role == CANDIDATE and vote.term == raft.term == self._vote_term
         if is_current_election and voter in self._voters and voter not in self._votes:
             self._votes.add(voter)
-            core.receive_vote(voter, vote.term)
+            raft.receive_vote(voter, vote.term)
 
     # --- voter ----------------------------------------------------------------------------------
 
     def on_pre_vote_request(
-        self, candidate: str, request: PreVoteRequest, core: RaftCore, *, is_leader_alive: bool
+        self, candidate: str, request: PreVoteRequest, raft: RaftWrapper, *, is_leader_alive: bool
     ) -> None:
         """Reply whether this node would vote for the candidate. This changes neither the term nor the vote."""
         candidate_log_end = (request.last_term, request.last_index)
         local_log_end = (self._log.memory.last_term, self._log.memory.last_index)
         is_granted = (
-            request.term > core.term
+            request.term > raft.term
             and candidate_log_end >= local_log_end
             and not is_leader_alive
-            and not self._awaits_votes(core)
+            and not self._awaits_votes(raft)
         )
-        self._send(candidate, PreVoteReply(request.term, core.term, is_granted))
+        self._send(candidate, PreVoteReply(request.term, raft.term, is_granted))
         is_outranked = candidate_log_end > local_log_end or candidate < self._me
         is_competing = self._pre_vote_term == request.term
         if is_granted and self._yielded_term < request.term and (is_outranked or not is_competing):
             self._yielded_term = request.term
             self._pre_vote_term = 0
-            self._retry_after(core, round_trips=2)
+            self._retry_after(raft, round_trips=2)
         if candidate_log_end < local_log_end and not is_leader_alive:
             # This node's log is newer than the candidate's, so this node should campaign soon itself.
-            self._schedule_early_election(core)
+            self._schedule_early_election(raft)
 
-    def _schedule_early_election(self, core: RaftCore, after_s: float = 0.0) -> None:
+    def _schedule_early_election(self, raft: RaftWrapper, after_s: float = 0.0) -> None:
         """Make the election timer expire after ``after_s`` plus a short random delay.
 
         Does nothing if the timer is due that soon anyway.
         """
-        if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S + after_s:
-            core.set_election_timer(self.leader_loss_delay_s() + after_s)
+        if raft.due_in_s() > MAX_LEADER_LOSS_DELAY_S + after_s:
+            raft.set_election_timer(self.leader_loss_delay_s() + after_s)
 
     def on_vote_request(
-        self, candidate: str, request: VoteRequest, core: RaftCore, *, is_leader_alive: bool
+        self, candidate: str, request: VoteRequest, raft: RaftWrapper, *, is_leader_alive: bool
     ) -> None:
-        """Pass a vote request to the core.
+        """Pass a vote request to the wrapper.
 
         While a leader is alive, the request is ignored unless it is part of a leadership transfer.
         """
         if is_leader_alive and not request.is_forced:
             return
-        if core.role == CANDIDATE and request.term == core.term:
+        if raft.role == CANDIDATE and request.term == raft.term:
             # Two candidates in one term may split the vote, so schedule an early retry. This node cannot tell whether
             # the vote really is split, because voters do not send refusals.
-            self._schedule_early_election(core, after_s=2 * core.round_trip_s)
-        core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
+            self._schedule_early_election(raft, after_s=2 * raft.round_trip_s)
+        raft.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 
     def grant(self, candidate: str, term: int) -> None:
         """Queue a reply that grants a candidate this node's vote. The reply is sent once the vote is on disk."""
         self._voted_s = self._monotonic()
         self.unsent.append((candidate, VoteReply(term), term))
 
-    def send_queued(self, core: RaftCore) -> None:
+    def send_queued(self, raft: RaftWrapper) -> None:
         """Send the queued messages if the term and vote are on disk. Messages of other terms are dropped."""
         if not self._log.vote_is_durable:
             return
@@ -255,9 +255,9 @@ class Elections:
         wait_s = min(VOTE_WAIT_FACTOR * (now_s - self._voted_s), MAX_VOTE_WAIT_S)
         # PySyncObj queues the messages in the arbitrary order of a set. Sort them to keep runs repeatable.
         for peer, message, valid_term in sorted(unsent, key=itemgetter(0)):
-            if valid_term == core.term:
+            if valid_term == raft.term:
                 self._send(peer, message)
-                self._vote_wait = (core.term, now_s + wait_s + 2 * core.round_trip_s)
+                self._vote_wait = (raft.term, now_s + wait_s + 2 * raft.round_trip_s)
 
     def leader_loss_delay_s(self) -> float:
         """Return a random delay between losing the connection to the leader and requesting pre-votes."""

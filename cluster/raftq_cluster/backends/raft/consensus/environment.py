@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from raftq_cluster.backends.freezes import FreezeDetector
-from raftq_cluster.backends.raft.consensus.core_api import Timing
+from raftq_cluster.backends.raft.consensus.wrapper_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.rules import FIRST

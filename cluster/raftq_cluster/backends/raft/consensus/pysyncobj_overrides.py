@@ -4,8 +4,8 @@ raftq uses the library's election trigger, vote rules and step-down timer. It re
 sending, applying, proposing and compaction by overriding the private methods in ``OVERRIDES``. ``library_check`` makes
 sure that the installed library is the one for which these overrides were written.
 
-The module ``pysyncobj_core`` uses this subclass. When the library needs something done, such as sending a vote, the
-subclass calls the ``CoreCallbacks``, which ``member.Consensus`` implements.
+The module ``wrapper`` uses this subclass. When the library needs something done, such as sending a vote, the
+subclass calls the ``WrapperCallbacks``, which ``consensus.Consensus`` implements.
 """
 
 import hashlib
@@ -20,15 +20,15 @@ from pysyncobj.config import SyncObjConf
 from pysyncobj.syncobj import SyncObj
 from pysyncobj.transport import Transport
 
-from raftq_cluster.backends.raft.consensus.core_api import (
+from raftq_cluster.backends.raft.consensus.library_check import LibraryFingerprint
+from raftq_cluster.backends.raft.consensus.wrapper_api import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
-    CoreCallbacks,
     Log,
     Timing,
+    WrapperCallbacks,
 )
-from raftq_cluster.backends.raft.consensus.library_check import LibraryFingerprint
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
 
 Node: TypeAlias = node.Node
@@ -84,7 +84,7 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
     def __init__(
         self,
         node_id: str,
-        callbacks: CoreCallbacks,
+        callbacks: WrapperCallbacks,
         log: Log,
         timing: Timing,
         election_timeout_s: Callable[[], float],
@@ -234,7 +234,7 @@ class _CallbackTransport(Transport):  # type: ignore[misc] # the library has no 
     It replaces the library's TCP transport, which unpickles whatever it receives.
     """
 
-    def __init__(self, callbacks: CoreCallbacks) -> None:
+    def __init__(self, callbacks: WrapperCallbacks) -> None:
         super().__init__(None, None, [])
         self._callbacks = callbacks
 

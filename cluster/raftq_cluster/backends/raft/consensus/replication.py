@@ -17,7 +17,7 @@ Source: Raft, 5.3, and thesis 10.2.1 (pipelining); the states are etcd's.
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol, TypeAlias
 
-from raftq_cluster.backends.raft.consensus.core_api import Log
+from raftq_cluster.backends.raft.consensus.wrapper_api import Log
 from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
 
 # Limits of one AppendEntries message: as much as a follower can sync quickly. A single larger entry is sent alone.

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from raftq_cluster.backends.raft.consensus.core_api import Log
+from raftq_cluster.backends.raft.consensus.wrapper_api import Log
 
 
 class Disk(Log, Protocol):

@@ -64,8 +64,8 @@ class Engine:
     """Runs member ``node_id`` of a Raft group. ``applier`` starts from the snapshot that precedes the log.
 
     ``consensus`` runs the Raft protocol with the peers. Its ``leading_term`` is 0 until it has initialized its leader
-    state, which happens shortly after ``is_leader`` becomes true. ``core`` is the Raft core, which holds the commit
-    index. The state machine is ``applier.machine``.
+    state, which happens shortly after ``is_leader`` becomes true. ``raft`` is the wrapper of PySyncObj, which holds the
+    commit index. The state machine is ``applier.machine``.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Engine:
         log = ConfigLog(disk, applier.members, self._on_members_changed, **versions)
         self._config_log = log  # wraps ``disk``, and tracks the member list and the log format
         self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
-        self.core = consensus.core
+        self.raft = consensus.raft
         self.process = process = self._random.getrandbits(63)  # a random id for this process
         consensus.reads.number_from(process)
         self._forwarding = ProposalForwarding(process, consensus, applier, self.send, monotonic)
@@ -113,8 +113,8 @@ class Engine:
         self._group_commit = pacing.GroupCommit(self._forwarding.queue, monotonic, self._wake)
         self._pipeline = pacing.Pipeline(monotonic, self._wake)
         self.transfer = LeaderTransfer(consensus, log, self.send, self._wake, monotonic)
-        self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_requests, monotonic)
-        self.core.restore_to(applier.index)
+        self._apply_delay = pacing.ApplyDelay(self.raft, self._forwarding.has_requests, monotonic)
+        self.raft.restore_to(applier.index)
         self._applied_term = log.memory.term_at(applier.index)
         self._log_end_at_start = log.memory.last_term, log.memory.last_index
         self._handlers = consensus.handlers | self._forwarding.handlers
@@ -125,7 +125,7 @@ class Engine:
         """Run the first round. A node that is the only voter starts its election at once."""
         self._on_members_changed()
         if self.consensus.is_alone:
-            self.core.elect_now()
+            self.raft.elect_now()
         self._guard(self._round)
 
     def submit(self, proposal: Proposal) -> None:
@@ -142,7 +142,7 @@ class Engine:
     @property
     def allowance_s(self) -> int:
         """Extra seconds for the timeouts of proposals, reads and transfers, to allow for slow disks and networks."""
-        return self.disk_allowance_s + round(ALLOWANCE_ROUND_TRIPS * self.core.round_trip_s)
+        return self.disk_allowance_s + round(ALLOWANCE_ROUND_TRIPS * self.raft.round_trip_s)
 
     @property
     def outage(self) -> str:
@@ -164,7 +164,7 @@ class Engine:
             return False
         if self.consensus.is_leader:
             # A leader's term begins with the no-op entry at ``noop_index``.
-            return self.core.last_applied >= self.core.noop_index
+            return self.raft.last_applied >= self.raft.noop_index
         return bool(self.consensus.leader) and self._applied_term == self.consensus.term
 
     @property
@@ -175,7 +175,7 @@ class Engine:
         the last of those entries. Applying an entry of a later term is also enough, because that proves that the
         remaining old entries were never committed.
         """
-        return (self._applied_term, self.core.last_applied) >= self._log_end_at_start
+        return (self._applied_term, self.raft.last_applied) >= self._log_end_at_start
 
     @property
     def is_quiescent(self) -> bool:
@@ -186,13 +186,13 @@ class Engine:
         """
         if not (self.is_serving and self._forwarding.is_idle):
             return False
-        return self.core.last_applied == self._config_log.memory.last_index
+        return self.raft.last_applied == self._config_log.memory.last_index
 
     @property
     def can_read_locally(self) -> bool:
         """Whether the local state is known to be up to date without ReadIndex, because this node is the only voter."""
         is_leading_alone = self.consensus.is_alone and self.consensus.is_leader and self.is_serving
-        return is_leading_alone and self.core.last_applied == self.core.commit_index
+        return is_leading_alone and self.raft.last_applied == self.raft.commit_index
 
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.
@@ -256,7 +256,7 @@ class Engine:
     @property
     def is_established_leader(self) -> bool:
         """Whether this node is the leader and has committed an entry of its term, so it may change the membership."""
-        return self.consensus.is_leader and self.core.commit_index >= self.core.noop_index
+        return self.consensus.is_leader and self.raft.commit_index >= self.raft.noop_index
 
     @property
     def log_format(self) -> int:
@@ -297,11 +297,11 @@ class Engine:
         """
         if not self.is_established_leader or self.transfer.transferee or self._stop_reason:
             raise ConfigChangeRefusedError("this node is not the leader")
-        if command[0] == CONFIG and self.config_index > self.core.commit_index:
+        if command[0] == CONFIG and self.config_index > self.raft.commit_index:
             raise ConfigChangeRefusedError("another membership change is in progress")
         try:
             self._config_log.reserve(len(command), 1)
-            index = self._config_log.append(self.core.term, command)
+            index = self._config_log.append(self.raft.term, command)
         except StorageFullError as error:
             raise ConfigChangeRefusedError(f"the disk is full: {error}") from error
         self._wake()
@@ -309,7 +309,7 @@ class Engine:
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether this entry is committed or in the log. If so, the node needs no snapshot to reach it."""
-        return index <= self.core.commit_index or self._config_log.memory.holds(index, term)
+        return index <= self.raft.commit_index or self._config_log.memory.holds(index, term)
 
     def install(self, index: int, term: int, machine: Machine, members: Members) -> bool:
         """Install a durable snapshot that covers the log up to ``index``. Return whether it was installed.
@@ -319,15 +319,15 @@ class Engine:
         If the log holds ``(index, term)``, the entries after it are kept, because they may have been acknowledged.
         Proposals that were sent to a leader fail with ``outcome_unknown``, because the snapshot may include them.
         """
-        core = self.core
-        if self._stop_reason or index <= core.commit_index:
+        raft = self.raft
+        if self._stop_reason or index <= raft.commit_index:
             return False
         if not self._config_log.memory.holds(index, term):
             self._disk.reset_to(index, term)
         self._forwarding.abandon_sent("this node fell behind and was reset to a snapshot")
         self._applier.replace(machine, index, members)
         self._config_log.reset(index, members, machine.rules)
-        core.restore_to(index)
+        raft.restore_to(index)
         self._applied_term = term
         self.consensus.restore_to(index)
         self.consensus.lacks_disk_space = False
@@ -447,7 +447,7 @@ class Engine:
             if not has_applied:
                 has_applied = self._apply()  # step 5: apply entries while the sync is running
             if (
-                self.core.last_applied < self.core.commit_index
+                self.raft.last_applied < self.raft.commit_index
                 and not self._stop_reason
                 and self._can_apply()
             ):
@@ -455,22 +455,22 @@ class Engine:
         self._end_round(has_applied=has_applied)
 
     def _count_commits(self) -> None:
-        before = self.core.commit_index
+        before = self.raft.commit_index
         self.consensus.tick()
-        if self.core.commit_index > before and self.consensus.leading_term:
+        if self.raft.commit_index > before and self.consensus.leading_term:
             self._pipeline.note_committed(
                 has_more=bool(self._in_flight() or self._forwarding.queue)
             )
 
     def _in_flight(self) -> int:
-        return self._config_log.memory.last_index - self.core.commit_index
+        return self._config_log.memory.last_index - self.raft.commit_index
 
     def _end_round(self, *, has_applied: bool) -> None:
         """Complete the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
         if has_applied:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
-        self.consensus.reads.release(self.core.last_applied)
+        self.consensus.reads.release(self.raft.last_applied)
         self._forwarding.expire(self.allowance_s, self._outage)
         self._check_drained()
         self._set_timer()
@@ -483,12 +483,12 @@ class Engine:
         """
         if self._stop_reason:
             return
-        delay_s = max(pacing.STEP_S, self.core.due_in_s())
+        delay_s = max(pacing.STEP_S, self.raft.due_in_s())
         if delay_s > RETRY_S and (self.transfer.transferee or self._forwarding.has_requests()):
             delay_s = RETRY_S
         notice_in_s = self.consensus.replication.notice_due_s - self._monotonic()
         delay_s = min(delay_s, max(notice_in_s, 0.001))
-        if self.core.last_applied < self.core.commit_index:
+        if self.raft.last_applied < self.raft.commit_index:
             delay_s = min(delay_s, pacing.APPLY_EVERY_S)
         self._round_timer.set(delay_s)
 
@@ -537,8 +537,8 @@ class Engine:
         was_stalled = self._pipeline.begin_entry(self._in_flight())
         try:
             if was_frozen or was_stalled:
-                self._config_log.append(self.core.term, bytes((NOOP,)))
-            index = self._config_log.append(self.core.term, command)
+                self._config_log.append(self.raft.term, bytes((NOOP,)))
+            index = self._config_log.append(self.raft.term, command)
         except StorageFullError as error:
             self._note_full(error)
             # Reject only ``proposals``, not the extra claims in ``with_claims``. Each of those claims keeps waiting at
@@ -559,8 +559,8 @@ class Engine:
 
     def _apply(self) -> bool:
         """Apply committed entries for up to ``APPLY_S``, and return whether any were applied."""
-        applied = self.core.last_applied
-        commit = self.core.commit_index
+        applied = self.raft.last_applied
+        commit = self.raft.commit_index
         if applied >= commit or not self._can_apply():
             return False
         deadline = self._monotonic() + APPLY_S
@@ -581,7 +581,7 @@ class Engine:
             if applied < commit and (self._monotonic() > deadline or not self._can_apply()):
                 break
         self._applier.cpu_s += self._applier.cpu_time() - began_cpu_s
-        self.core.last_applied = applied
+        self.raft.last_applied = applied
         self._config_log.forget_before(applied)
         return True
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
 from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 
 STEP_S: Final = 0.005  # the resolution of the round timer
@@ -258,28 +258,28 @@ class ApplyDelay:
 
     def __init__(
         self,
-        core: RaftCore,
+        raft: RaftWrapper,
         has_requests: Callable[[], bool],
         monotonic: Callable[[], float],
     ) -> None:
-        self._core = core
+        self._raft = raft
         self._has_requests = has_requests
         self._monotonic = monotonic
         self._applied_s = 0.0  # when ``is_waiting`` last let the follower apply
 
     def is_behind(self, index: int) -> bool:
         """Return whether too many entries up to ``index`` are not applied yet. A leader then stops appending."""
-        return index - self._core.last_applied >= MAX_ENTRIES_AHEAD
+        return index - self._raft.last_applied >= MAX_ENTRIES_AHEAD
 
     def is_waiting(self, *, is_syncing: bool) -> bool:
         """Return whether to delay applying. If the result is False, the caller must apply entries now."""
-        core = self._core
-        if core.is_leader:
+        raft = self._raft
+        if raft.is_leader:
             return False
         now_s = self._monotonic()
         if (
             is_syncing
-            and not self.is_behind(core.commit_index)
+            and not self.is_behind(raft.commit_index)
             and now_s - self._applied_s < APPLY_EVERY_S
             and not self._has_requests()
         ):

@@ -197,7 +197,7 @@ class MemberStatuses:
         """Return this node's report, which ``_on_status`` reads. Other versions read it too, so never rename a key."""
         return StatusUpdate(
             {
-                "applied": self._engine.core.last_applied,
+                "applied": self._engine.raft.last_applied,
                 "http": self._http,
                 "text": self._text,
                 "version": VERSION,
@@ -274,7 +274,7 @@ class MemberStatuses:
             up_ms=_field(fields, "up_ms", int, None),
             sync_times=_field(fields, "sync_ms", SyncTimes, SyncTimes()),
             storage=_field(fields, "storage", StorageUse, StorageUse()),
-            commit_index=self._engine.core.commit_index,
+            commit_index=self._engine.raft.commit_index,
             outage=_text_of(fields, "outage"),
             leader=_text_of(fields, "leader"),
             unreachable=_field(fields, "unreachable", tuple[str, ...], ()),
@@ -324,7 +324,7 @@ class MemberStatuses:
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of each member, in the order of the member list. Also record when disk states change."""
-        commit = self._engine.core.commit_index
+        commit = self._engine.raft.commit_index
         clocks = self._clocks.latest
         return tuple(self._status(member, commit, clocks) for member in self._engine.members)
 
@@ -377,7 +377,7 @@ class MemberStatuses:
     def _own_report(self) -> PeerStatus:
         """Return this node's own status report. The service layer adds the workers and warnings later."""
         return PeerStatus(
-            applied=self._engine.core.last_applied,
+            applied=self._engine.raft.last_applied,
             http=self._http,
             text=self._text,
             version=VERSION,
@@ -386,7 +386,7 @@ class MemberStatuses:
             disk_stalled=self.disk_stalled,
             at_s=self._monotonic(),
             up_ms=self._up_ms(),
-            commit_index=self._engine.core.commit_index,
+            commit_index=self._engine.raft.commit_index,
             leader=self._engine.consensus.leader,
             unreachable=self._unreachable(),
             storage=self.storage,
@@ -408,7 +408,7 @@ class MemberStatuses:
         if not member.voter:
             return "learner"
         if is_me:
-            return self._engine.core.role
+            return self._engine.raft.role
         return "leader" if member.id == self._engine.consensus.leader else "follower"
 
     def _track_disk(self, id_: str, disk: _DiskState) -> int | None:

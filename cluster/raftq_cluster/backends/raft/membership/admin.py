@@ -228,7 +228,7 @@ class ClusterAdmin:
     def _is_voter(self, node_id: str) -> bool:
         engine = self._engine
         member = configuration.find(engine.members, node_id)
-        is_committed = engine.config_index <= engine.core.commit_index
+        is_committed = engine.config_index <= engine.raft.commit_index
         return member is not None and member.voter and is_committed
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:

@@ -110,7 +110,7 @@ class MembershipChanges:
         if not engine.is_established_leader:
             self._report_new_address()
             return
-        if engine.config_index > engine.core.commit_index:
+        if engine.config_index > engine.raft.commit_index:
             return  # the previous change is not committed yet
         for change in self._automatic_changes():
             if isinstance(self._try_append(change), _Appended):
@@ -299,7 +299,7 @@ class MembershipChanges:
     def _is_uncommitted(self, change: Change) -> bool:
         """Return whether a change is only in the uncommitted member list, which the next leader may overwrite."""
         engine = self._engine
-        if engine.config_index <= engine.core.commit_index:
+        if engine.config_index <= engine.raft.commit_index:
             return False
         previous_list = engine.consensus.member_lists[-2].listed
         return configuration.apply_change(previous_list, change) != previous_list
@@ -308,7 +308,7 @@ class MembershipChanges:
         engine = self._engine
         consensus = self._engine.consensus
         others = consensus.peers()
-        commit = engine.core.commit_index
+        commit = engine.raft.commit_index
         return configuration.ClusterView(
             me=self._member.id,
             is_leader=engine.is_established_leader,
@@ -325,9 +325,9 @@ class MembershipChanges:
         Raise ``RpcError`` at the deadline, or if the term changes first, because a new leader may overwrite the entry.
         """
         engine = self._engine
-        term = engine.core.term
-        while engine.core.commit_index < index or not engine.consensus.keeps_own_entry(index, term):
-            if engine.core.term != term or self._monotonic() >= deadline_s:
+        term = engine.raft.term
+        while engine.raft.commit_index < index or not engine.consensus.keeps_own_entry(index, term):
+            if engine.raft.term != term or self._monotonic() >= deadline_s:
                 raise RpcError(
                     "outcome_unknown", "the change was logged, but is not known to be committed"
                 )

@@ -60,7 +60,7 @@ class JoinHandler:
             data_dir_id=identity.data_dir_id,
             members=current_members,
             index=engine.config_index,
-            is_committed=engine.config_index <= engine.core.commit_index,
+            is_committed=engine.config_index <= engine.raft.commit_index,
             first_members=identity.first_members or current_members,
             first_index=identity.first_index,
         )

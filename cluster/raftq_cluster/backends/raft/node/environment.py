@@ -10,7 +10,7 @@ from random import Random, SystemRandom
 from raftq_cluster.backends.api import EventListener
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.checks.clock_monitor import MAX_SKEW_MS
-from raftq_cluster.backends.raft.consensus.core_api import Timing
+from raftq_cluster.backends.raft.consensus.wrapper_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import Plan, Standalone
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits

@@ -182,7 +182,7 @@ class RaftNode:
         )
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
         self.engine = self._make_engine(env)
-        self.engine.core.raise_commit(wal.commit_index)
+        self.engine.raft.raise_commit(wal.commit_index)
         self._clocks.engine = self.engine
         self._wal = wal
         self._log_reader = LogReader(wal, env.in_thread, self.engine.wake, self.engine.fail)
@@ -457,7 +457,7 @@ class RaftNode:
     def applied(self) -> None:
         """Do the upkeep that follows applying log entries, such as moving values to disk and taking a snapshot."""
         self._wal.note_applied(self.applier.index)
-        self._files.store.note_committed(self.engine.core.commit_index)
+        self._files.store.note_committed(self.engine.raft.commit_index)
         self._spiller.consider()
         if self._wal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
             self._report_disk_space()
@@ -547,9 +547,9 @@ class RaftNode:
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         consensus = self.engine.consensus
-        # Compare with ``core.leader``, so that chunks are accepted even if the leader's heartbeats are late.
+        # Compare with ``raft.leader``, so that chunks are accepted even if the leader's heartbeats are late.
         # ``consensus.leader`` would be "" in that case.
-        is_from_leader = chunk.term == consensus.term and peer == consensus.core.leader
+        is_from_leader = chunk.term == consensus.term and peer == consensus.raft.leader
         # Ignore chunks until the current term is on disk. Installing a snapshot may truncate the log, which is unsafe
         # before then (``Consensus._may_truncate``).
         if is_from_leader and consensus.is_term_durable:
@@ -577,7 +577,7 @@ class RaftNode:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def _run_periodic_checks(self) -> None:
-        replay_end = min(self._last_index_at_start, self.engine.core.commit_index)
+        replay_end = min(self._last_index_at_start, self.engine.raft.commit_index)
         self._files.progress.note_replayed(self.applier.index, replay_end)
         self._check_disk_space()
         self._mark_idle_log()
@@ -597,10 +597,10 @@ class RaftNode:
         engine = self.engine
         is_leaderless = not engine.consensus.leader and self._has_peers()
         self._discovery.tick(self._known_peers(), engine.config_index, is_leaderless=is_leaderless)
-        self._election_rate.tick(engine.core.term, has_leader=bool(engine.consensus.leader))
+        self._election_rate.tick(engine.raft.term, has_leader=bool(engine.consensus.leader))
         self._status_log.tick(
             engine.consensus.leader,
-            engine.core.term,
+            engine.raft.term,
             self.statuses.members(),
             self.disk_left_bytes,
             self._min_disk_left_bytes,
@@ -653,7 +653,7 @@ class RaftNode:
         Without that record, recovery could mistake damage in the last entries for an interrupted write.
         """
         store = self._files.store
-        store.note_committed(self.engine.core.commit_index)
+        store.note_committed(self.engine.raft.commit_index)
         if store.last_number == self._last_write_number:
             store.wal.mark()
         self._last_write_number = store.last_number

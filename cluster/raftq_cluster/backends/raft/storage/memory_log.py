@@ -1,4 +1,4 @@
-"""Keep the log in memory for the Raft core, and track the segment files that hold its entries. No I/O.
+"""Keep the log in memory for the Raft wrapper, and track the segment files that hold its entries. No I/O.
 
 Entries are ``(term, data)`` at consecutive indexes. The *base* is the index and term of the entry before the first one.
 The log does not hold that entry: it is in a snapshot, or it is index 0 of term 0, before any entry.

@@ -1,4 +1,4 @@
-"""The log on disk and in memory. The Raft core appends to it and reads from it.
+"""The log on disk and in memory. The Raft wrapper appends to it and reads from it.
 
 Each change is buffered and gets a *write number*, from a counter that orders all changes to the log, term and vote.
 ``begin_sync`` writes the buffer and returns the files to sync. The changes are durable only after ``end_sync`` has
@@ -152,8 +152,8 @@ class WriteAheadLog:
     def reserve(self, data_bytes: int, entries: int) -> None:
         """Reserve space for one truncation and for ``entries`` entries with ``data_bytes`` bytes in total.
 
-        Call this before passing entries to the Raft core, so that a full disk is found before the core has changed any
-        state. Append nothing else in between, because that would use up the reserved space.
+        Call this before passing entries to the Raft wrapper, so that a full disk is found before the wrapper has
+        changed any state. Append nothing else in between, because that would use up the reserved space.
         """
         # A truncation is logged as one more record. In the worst case, each record starts a new batch, and so is
         # preceded by a MARK (bookkeeping) record.

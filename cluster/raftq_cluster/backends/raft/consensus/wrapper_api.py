@@ -1,6 +1,6 @@
-"""What the Raft core needs from its owner: a log, callbacks and timeouts.
+"""What the Raft wrapper needs from its owner: a log, callbacks and timeouts.
 
-The Raft core (``pysyncobj_core``) runs elections and timers. Its owner is ``member.Consensus``.
+The Raft wrapper (``wrapper``) runs elections and timers. Its owner is ``consensus.Consensus``.
 """
 
 from typing import Final, NamedTuple, Protocol
@@ -13,7 +13,7 @@ LEADER: Final = "leader"
 
 
 class Log(Protocol):
-    """The log and the vote, as the Raft core reads and writes them. Writes are not durable when a method returns."""
+    """The log and the vote, as the Raft wrapper reads and writes them. Writes are not durable when a method returns."""
 
     @property
     def memory(self) -> MemoryLog:
@@ -63,8 +63,8 @@ class Log(Protocol):
         ...
 
 
-class CoreCallbacks(Protocol):
-    """The callbacks from the core to its owner. The core calls them from within its own methods."""
+class WrapperCallbacks(Protocol):
+    """The callbacks from the wrapper to its owner. The wrapper calls them from within its own methods."""
 
     def may_elect(self) -> bool:
         """Return whether to campaign, now that the election timeout has expired."""

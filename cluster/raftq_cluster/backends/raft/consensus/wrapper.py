@@ -1,7 +1,7 @@
-"""The Raft core: PySyncObj's elections and timers behind raftq's own interface.
+"""The Raft wrapper: PySyncObj's elections and timers behind raftq's own interface.
 
-The core knows nothing about tasks, files or the event loop. Its owner, ``member.Consensus``, implements
-``core_api.CoreCallbacks``. ``pysyncobj_overrides`` says which parts of the library are used.
+The wrapper knows nothing about tasks, files or the event loop. Its owner, ``consensus.Consensus``, implements
+``wrapper_api.WrapperCallbacks``. ``pysyncobj_overrides`` says which parts of the library are used.
 
 The library reads its clock from a module global, and tests run several nodes in one process. So each method that runs
 the library's code calls ``install_clock`` first.
@@ -11,13 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq_cluster.backends.raft.consensus.core_api import (
-    FOLLOWER,
-    LEADER,
-    CoreCallbacks,
-    Log,
-    Timing,
-)
 from raftq_cluster.backends.raft.consensus.pysyncobj_overrides import (
     FIELDS,
     METHODS,
@@ -25,6 +18,13 @@ from raftq_cluster.backends.raft.consensus.pysyncobj_overrides import (
     Node,
     PatchedSyncObj,
     install_clock,
+)
+from raftq_cluster.backends.raft.consensus.wrapper_api import (
+    FOLLOWER,
+    LEADER,
+    Log,
+    Timing,
+    WrapperCallbacks,
 )
 from raftq_cluster.backends.raft.messages import LogRow
 
@@ -40,10 +40,10 @@ _set_term: Final = getattr(PatchedSyncObj, METHODS["set_term"])
 _set_state: Final = getattr(PatchedSyncObj, METHODS["set_state"])
 
 
-class RaftCore:
-    """One node's Raft core. Single-threaded; timers fire only in ``tick``.
+class RaftWrapper:
+    """One node's Raft wrapper. Single-threaded; timers fire only in ``tick``.
 
-    ``monotonic`` returns seconds, ``random`` a float in [0, 1). The core uses no other clock or randomness. If the
+    ``monotonic`` returns seconds, ``random`` a float in [0, 1). The wrapper uses no other clock or randomness. If the
     node starts from a snapshot, call ``restore_to`` before the first ``tick``.
     """
 
@@ -51,7 +51,7 @@ class RaftCore:
         self,
         node_id: str,
         log: Log,
-        callbacks: CoreCallbacks,
+        callbacks: WrapperCallbacks,
         *,
         timing: Timing,
         monotonic: Callable[[], float],
@@ -68,7 +68,7 @@ class RaftCore:
         self.commit_index = 0
         """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
         self.last_applied = 0
-        """The index of the last applied entry. ``Engine`` advances it; the core only stores it."""
+        """The index of the last applied entry. ``Engine`` advances it; the wrapper only stores it."""
         # These cache PySyncObj's fields for speed, because the engine reads them dozens of times a round.
         self.role: str = FOLLOWER
         self.is_leader = False

@@ -1,7 +1,7 @@
-"""A test double for the engine, which drives one Raft core with a fake clock and manual syncs."""
+"""A test double for the engine, which drives one Raft wrapper with a fake clock and manual syncs."""
 
-from raftq_cluster.backends.raft.consensus.core_api import LEADER, Timing
-from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
+from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
+from raftq_cluster.backends.raft.consensus.wrapper_api import LEADER, Timing
 
 
 class Owner:
@@ -16,7 +16,7 @@ class Owner:
         self.sent = []
         self.asked = []
         self.granted = []
-        self.core = RaftCore(
+        self.raft = RaftWrapper(
             "n1",
             disk,
             self,
@@ -24,7 +24,7 @@ class Owner:
             monotonic=lambda: self.seconds,
             random=lambda: 0.5,
         )
-        self.core.restore_to(disk.memory.base_index)
+        self.raft.restore_to(disk.memory.base_index)
 
     def may_elect(self):
         return self.allows
@@ -40,25 +40,25 @@ class Owner:
 
     def tick(self):
         """Tick, and commit, apply and propose as the engine of a single voter does."""
-        core = self.core
-        core.tick()
-        if core.is_leader:
-            core.raise_commit(self.disk.memory.last_index)
-        first = core.last_applied + 1
-        rows = self.disk.memory.entries(first, core.commit_index + 1)
+        raft = self.raft
+        raft.tick()
+        if raft.is_leader:
+            raft.raise_commit(self.disk.memory.last_index)
+        first = raft.last_applied + 1
+        rows = self.disk.memory.entries(first, raft.commit_index + 1)
         self.applied += [command for _, command in rows]
-        core.last_applied = max(core.last_applied, core.commit_index)
-        while self.proposals and core.role == LEADER:
-            core.append(self.proposals.pop(0))
+        raft.last_applied = max(raft.last_applied, raft.commit_index)
+        while self.proposals and raft.role == LEADER:
+            raft.append(self.proposals.pop(0))
 
     def sync(self):
         if self.disk.is_dirty:
             self.disk.begin_sync(lambda _error: None)
             self.disk.complete_sync()
-            self.core.finish_election()
+            self.raft.finish_election()
 
     def lead(self):
-        self.core.elect_now()
+        self.raft.elect_now()
         self.tick()
         self.sync()
         self.sync()
