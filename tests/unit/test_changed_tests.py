@@ -14,12 +14,12 @@ from changed_tests import ALWAYS, ROOT, TESTS_BY_PREFIX, choose, main
         ("client/raftq/transport/text.py", "tests/unit/client/"),
         ("client/raftq/platforms.py", "tests/unit/test_platforms.py"),
         ("cluster/raftq_cluster/apis/workflows/any.py", "tests/unit/service/"),
-        ("cluster/raftq_cluster/backends/raft/storage/wal.py", "tests/unit/raft/"),
+        ("cluster/raftq_cluster/backends/raft/storage/wal.py", "tests/unit/backends/raft/"),
         ("cluster/raftq_cluster/backends/api.py", "tests/unit/backends/"),
-        ("cluster/raftq_cluster/servers/text/parser.py", "tests/unit/text/"),
+        ("cluster/raftq_cluster/servers/text/parser.py", "tests/unit/servers/text/"),
         ("cluster/raftq_cluster/servers/admission.py", "tests/unit/node/"),
         ("tests/checkers/any.py", "tests/unit/checkers/"),
-        ("tests/unit/raft/conftest.py", "tests/unit/raft/"),
+        ("tests/unit/backends/raft/conftest.py", "tests/unit/backends/raft/"),
         ("tests/unit/test_tiers.py", "tests/unit/test_tiers.py"),
     ],
 )
@@ -49,7 +49,7 @@ def test_choose_omits_file_within_chosen_folder() -> None:
 
 def test_choose_finds_importers_of_support_module() -> None:
     chosen = choose(["tests/support/virtual/raft_cluster.py"])
-    assert "tests/unit/raft/test_raft_cluster.py" in chosen
+    assert "tests/unit/backends/raft/test_raft_cluster.py" in chosen
     assert "tests/unit/core/test_events.py" not in chosen
 
 

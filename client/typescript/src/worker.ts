@@ -1,6 +1,6 @@
 // Claims jobs for the free slots with one long poll, and drains at the end.
 //
-// A slot is free once its handler has ended, so the next claim overlaps the commit (`scripts/bench.d/typescript.py`).
+// A slot is free once its handler has ended, so the next claim overlaps the commit (`scripts/bench.d/peers/typescript.py`).
 // If commits fall behind, claims wait for them.
 //
 // A crash lets the leases of all jobs in the process expire. So a job with several expired leases is a suspect, and

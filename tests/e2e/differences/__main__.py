@@ -21,8 +21,8 @@ from typing import Any, Final
 from raftq.wire.verbs import SPECS
 from tests.e2e.differences.builds import START_MS, Build
 from tests.e2e.differences.episodes import LINES, Episode
+from tests.e2e.upgrades.versions import NoHistoryError, environment_of
 from tests.support.processes.node import child_environment
-from tests.support.upgrades.versions import NoHistoryError, environment_of
 from tests.workloads.generator import Document
 
 _EPISODE_REQUESTS: Final = 40

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Locator, Page, expect
+from tests.e2e.backlog import SlowLink
 from tests.support.apps.web_shop import Shop
-from tests.support.backlog import SlowLink
 from tests.support.postgres.server import fresh_flags, shared_server
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.node import NodeProcess

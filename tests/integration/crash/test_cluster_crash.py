@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tests.support.crash.cluster_rounds import ClusterRounds
+from tests.e2e.crash.cluster_rounds import ClusterRounds
 from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]

@@ -5,9 +5,9 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from tests.e2e.entroq.clients import VERSIONS, process, run_program
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_ONE, OF_THREE
-from tests.support.protocols.entroq_clients import VERSIONS, process, run_program
 from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]

@@ -1,6 +1,6 @@
 """One engine whose peers are played by the test, for directed tests of the rules of Raft.
 
-    n1 = subject(voters=4)                  # the fixture of tests/unit/raft
+    n1 = subject(voters=4)                  # the fixture of tests/unit/backends/raft
     await n1.lead()
     await n1.acknowledge("n2")
     assert n1.raft.commit_index == 0        # refused now,
