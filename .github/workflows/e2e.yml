@@ -15,6 +15,8 @@ jobs:
       - uses: actions/setup-node@v6
         with: {node-version: lts/*}
       - run: scripts/test --all
+      - run: scripts/chaos --shards
+      - run: scripts/chaos --shard-moves
   # On the runner's host, which has a container engine. The suite fails without one.
   compose:
     runs-on: ubuntu-latest
@@ -57,11 +59,13 @@ jobs:
       - uses: astral-sh/setup-uv@v7
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
-      - if: matrix.suite == 'eqc'
+      - if: matrix.suite == 'entroq'
         uses: actions/setup-go@v6
         with: {go-version: stable, cache: false}
-      - if: matrix.suite == 'eqc'
+      - if: matrix.suite == 'entroq'
         # A commit just after 1.1.0. Versions after 1.11 require protocol 2 over gRPC, which raftq does not support.
         run: go install github.com/shiblon/entroq/cmd/eqc@a7fbfaada10d941e18a247febb2ba3e996926765
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/e2e ${{ matrix.suite }} ${{ matrix.arguments }}
+      - if: matrix.suite == 'entroq'
+        run: scripts/e2e entroq eqc

@@ -18,16 +18,15 @@ ALWAYS: Final = ("tests/unit/test_reference_pages.py", "tests/unit/test_reposito
 # the name that follows the prefix, without ".py".
 TESTS_BY_PREFIX: Final = (
     ("client/raftq/app.py", "tests/unit/jobs/"),
-    ("client/raftq/testing/", "tests/unit/jobs/"),
     ("client/raftq/django/", "tests/unit/adapters/"),
     ("client/raftq/", "tests/unit/{}/"),
     ("client/raftq/", "tests/unit/test_{}.py"),
     ("client/raftq/", "tests/unit/client/"),
     ("cluster/raftq_cluster/backends/postgres/", "tests/conformance/postgres/"),
-    ("cluster/raftq_cluster/backends/", "tests/unit/{}/"),
+    ("cluster/raftq_cluster/backends/", "tests/unit/backends/{}/"),
     ("cluster/raftq_cluster/dashboard/", "tests/integration/web/"),
     ("cluster/raftq_cluster/dialects/", "tests/conformance/{}/"),
-    ("cluster/raftq_cluster/servers/", "tests/unit/{}/"),
+    ("cluster/raftq_cluster/servers/", "tests/unit/servers/{}/"),
     ("cluster/raftq_cluster/", "tests/unit/{}/"),
     ("cluster/raftq_cluster/", "tests/unit/test_{}.py"),
     ("cluster/raftq_cluster/", "tests/unit/node/"),
@@ -49,10 +48,9 @@ def _tests_of(path: Path) -> list[str]:
         return []
     if path.is_relative_to("tests/support"):
         return _importers_of(path)
-    if path.is_relative_to(
-        "client/raftq/wire"
-    ):  # the service's tests check rules for all documents
-        return ["tests/unit/wire/", "tests/unit/service/"]
+    if path.is_relative_to("client/raftq/wire"):
+        # The tests of the verbs and the service check rules for all documents.
+        return ["tests/unit/wire/", "tests/unit/apis/", "tests/unit/service/"]
     candidates = [
         tests.format(str(path).removeprefix(prefix).partition("/")[0].removesuffix(".py"))
         for prefix, tests in TESTS_BY_PREFIX

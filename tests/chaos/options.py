@@ -103,6 +103,9 @@ or through PgBouncer. Further clients insert by SQL. Faults come one at a time.
 While a node is paused or cut off, the others must keep writing. Missing
 programs are fetched with apt.
 """
+_SHARDS: Final = """tests of two shards, which take none of the options above:
+  --shards                     kill nodes under load, and report how long clients waited
+  --shard-moves [--seconds N]  move a busy prefix while leaders and the command are killed"""
 _EXIT_CODES: Final = """\
 exit codes:
   0    PASSED: no guarantee was violated
@@ -193,7 +196,7 @@ def _fault_help() -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/chaos", description=_DESCRIPTION, epilog=f"{_fault_help()}\n\n{_EXIT_CODES}",
+        prog="scripts/chaos", description=_DESCRIPTION, epilog=f"{_fault_help()}\n\n{_SHARDS}\n\n{_EXIT_CODES}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     add = parser.add_argument

@@ -11,13 +11,13 @@ from changed_tests import ALWAYS, ROOT, TESTS_BY_PREFIX, choose, main
     ("changed", "tests"),
     [
         ("client/raftq/jobs/serialization/any.py", "tests/unit/jobs/"),
-        ("client/raftq/transport/text.py", "tests/unit/client/"),
+        ("client/raftq/transport/text.py", "tests/unit/transport/"),
         ("client/raftq/platforms.py", "tests/unit/test_platforms.py"),
-        ("cluster/raftq_cluster/apis/workflows/any.py", "tests/unit/service/"),
+        ("cluster/raftq_cluster/apis/workflows/any.py", "tests/unit/apis/"),
         ("cluster/raftq_cluster/backends/raft/storage/wal.py", "tests/unit/backends/raft/"),
         ("cluster/raftq_cluster/backends/api.py", "tests/unit/backends/"),
         ("cluster/raftq_cluster/servers/text/parser.py", "tests/unit/servers/text/"),
-        ("cluster/raftq_cluster/servers/admission.py", "tests/unit/node/"),
+        ("cluster/raftq_cluster/servers/admission.py", "tests/unit/servers/"),
         ("tests/checkers/any.py", "tests/unit/checkers/"),
         ("tests/unit/backends/raft/conftest.py", "tests/unit/backends/raft/"),
         ("tests/unit/test_tiers.py", "tests/unit/test_tiers.py"),
@@ -39,7 +39,7 @@ def test_choose_always_checks_generated_pages_and_conventions(changed: str) -> N
 
 def test_choose_adds_tests_of_service_for_wire() -> None:
     chosen = choose(["client/raftq/wire/documents.py"])
-    assert set(chosen) == {*ALWAYS, "tests/unit/wire/", "tests/unit/service/"}
+    assert set(chosen) == {*ALWAYS, "tests/unit/wire/", "tests/unit/apis/", "tests/unit/service/"}
 
 
 def test_choose_omits_file_within_chosen_folder() -> None:

@@ -28,7 +28,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of tasks")
     given = parser.parse_args()
-    subprocess.run([HERE.parent / "lib" / "venv", "test"], check=True)  # Celery and redis-py
+    subprocess.run([HERE.parents[1] / "lib" / "venv", "test"], check=True)  # Celery and redis-py
     server = shutil.which("redis-server")
     others = [with_version("Redis", server, "--version")] if server else []
     rows = compare(others, partial(measure, max(20, round(TASKS * given.scale))), given.rounds)

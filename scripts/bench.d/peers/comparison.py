@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "lib"))
 
 from bench_table.rows import number
 from free_ports import free_ports
@@ -73,7 +73,7 @@ def with_version(system: str, *command: str | Path) -> str:
 def python_with(name: str) -> str:
     """Return the Python of an environment that ``scripts/requirements`` locks. The first call creates it."""
     folder = Path(sys.prefix) / name
-    locked = HERE.parent / "requirements" / f"{name}.txt"
+    locked = HERE.parents[1] / "requirements" / f"{name}.txt"
     python = str(folder / "bin" / "python")
     installed = folder / "packages"
     if not installed.exists() or installed.read_text() != locked.read_text():

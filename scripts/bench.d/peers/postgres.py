@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "lib"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from comparison import RAFTQ, Quantity, compare, python_with, with_version
 from tests.support.postgres.server import PostgresServer
@@ -30,7 +30,7 @@ from tests.support.processes.node import NodeProcess, run_raftqd
 
 from bench_table.earlier import unpacked
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
 PEERS = {"PgQueuer": 5_000, "Procrastinate": 2_000}  # job counts that take a few seconds each
 HERE = Path(__file__).resolve().parent
@@ -66,7 +66,7 @@ def own_rate(
         run_raftqd("pg", "init", *database, cwd=Path(folder), env=sources).check_returncode()
         flags = ("--backend", "postgres", *database)
         with NodeProcess(Path(folder) / "data", *flags, env=sources) as node:
-            client = str(HERE / "text_client.py")
+            client = str(HERE.parent / "text_client.py")
             load = ("--in-flight", str(in_flight), "--seconds", str(seconds))
             figures = json.loads(run(sys.executable, client, node.facts["text"], *load))
     return float(figures[0]["value"])

@@ -34,7 +34,7 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 
 import uvloop
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "lib"))
 
 from amqp_connection import Connection as AmqpConnection
 from comparison import RAFTQ, Quantity, compare, with_version

@@ -43,7 +43,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of jobs")
     given = parser.parse_args()
-    programs = subprocess.check_output([HERE.parent / "lib" / "install-typescript"], text=True)
+    programs = subprocess.check_output([HERE.parents[1] / "lib" / "install-typescript"], text=True)
     os.environ["PATH"] = os.pathsep.join([programs.strip(), os.environ["PATH"]])
     others = [BULLMQ] if shutil.which("redis-server") else []
     if others:

@@ -3,7 +3,7 @@
 // The time ends when the worker has stopped, so all completions are stored. Both libraries delete finished jobs.
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
-import { Client } from "../../client/typescript/src/index.ts";
+import { Client } from "../../../client/typescript/src/index.ts";
 
 const concurrency = 64;
 const batch = Array.from({ length: 1_000 }, (_, n) => ({ n }));

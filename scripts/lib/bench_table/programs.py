@@ -93,8 +93,8 @@ PROGRAMS = (
     Program("three-paused", "failover.py", ("--pause",)),
     Program("five-paused", "failover.py", ("--nodes", "5", "--pause")),
     Program("large-state", "large_state.py", is_long=True),
-    Program("backlog", "backlog.py", ("100000", "16384"), is_long=True, takes_scale=True),
-    Program("backlog", "backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
+    Program("backlog", "peers/backlog.py", ("100000", "16384"), is_long=True, takes_scale=True),
+    Program("backlog", "peers/backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
     *(
         Program("restart", "restart.py", flags, is_long=True, takes_scale=True, is_portable=True)
         for flags in (
@@ -108,7 +108,7 @@ PROGRAMS = (
     Program("functions", "many_functions.py", is_long=True, takes_scale=True, is_portable=True),
     Program(
         "backlog-restart",
-        "backlog.py",
+        "peers/backlog.py",
         ("1000000", "1024", "--alone"),
         is_long=True,
         takes_scale=True,
@@ -128,17 +128,21 @@ PROGRAMS = (
     Program("job-logs", "job_logs.py", is_long=True, takes_scale=True),
     Program("job-writes", "job_writes.py", takes_scale=True),
     # As many cycles are in flight as the other queues have producers.
-    Program("postgres", "postgres.py", ("--in-flight", "32", "--runs", "3"), is_long=True),
+    Program("postgres", "peers/postgres.py", ("--in-flight", "32", "--runs", "3"), is_long=True),
     Program("postgres-costs", "postgres_costs.py", is_long=True, takes_scale=True),
     Program(
-        "jobs", "fast_queues.py", ("--alone", "--rounds", "1"), takes_scale=True, is_portable=True
+        "jobs",
+        "peers/fast_queues.py",
+        ("--alone", "--rounds", "1"),
+        takes_scale=True,
+        is_portable=True,
     ),
-    Program("compare", "fast_queues.py", is_long=True, takes_scale=True),
-    Program("compare", "typescript.py", is_long=True, takes_scale=True),
-    Program("compare", "job_libraries.py", is_long=True, takes_scale=True),
-    Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
-    Program("celery", "celery_brokers.py", is_long=True, takes_scale=True),
-    Program("workflows", "workflows.py", is_long=True),
+    Program("compare", "peers/fast_queues.py", is_long=True, takes_scale=True),
+    Program("compare", "peers/typescript.py", is_long=True, takes_scale=True),
+    Program("compare", "peers/job_libraries.py", is_long=True, takes_scale=True),
+    Program("compare", "peers/rabbitmq.py", is_long=True, takes_scale=True),
+    Program("celery", "peers/celery_brokers.py", is_long=True, takes_scale=True),
+    Program("workflows", "peers/workflows.py", is_long=True),
     Program("batches", "batch_jobs.py", takes_scale=True),
     Program("tenants", "tenants.py", takes_scale=True, is_portable=True),
     Program("progress", "progress.py", is_long=True, takes_scale=True, is_portable=True),

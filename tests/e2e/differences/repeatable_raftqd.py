@@ -14,7 +14,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftq_cluster.__main__ import main
-from raftq_cluster.backends.raft.consensus.wrapper_api import Timing
+from raftq_cluster.backends.raft.consensus.environment import Timing  # where every version has it
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import proposals_command
 from raftq_cluster.backends.waiting_claims import WaitingClaims

@@ -5,8 +5,8 @@ The signal is sent as usual, always with an id. The node then watches the workfl
 permission to send the signal. The client learns only what happened to its own signal.
 
 All requests of a tenant that wait on the same workflow share one journal reader. Otherwise every request would read
-every new entry, and a thousand requests would overload the node (``scripts/e2e updates``). A reader's position is
-cached for the next reader, so the cost does not grow with the journal (``scripts/bench updates``).
+every new entry, and a thousand requests would overload the node (``scripts/e2e workflow-kills``). A reader's position
+is cached for the next reader, so the cost does not grow with the journal (``scripts/bench updates``).
 """
 
 import asyncio

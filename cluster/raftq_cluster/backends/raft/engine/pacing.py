@@ -22,7 +22,7 @@ STEP_S: Final = 0.005  # the resolution of the round timer
 # took to commit. This cap is for slow disks, where a commit takes far longer than clients need to send a new request.
 MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the deadline, so that the deadline has passed when it fires. If it still
-# fires early, it is set again. That happens with uvloop (findings/uvloop-timers-ring-early.sh).
+# fires early, it is set again. That happens with uvloop, which rounds each delay to whole milliseconds.
 TIMER_SLACK_S: Final = 0.0001
 # When waiting for more proposals does not help, group commit skips the wait for an exponentially growing number of log
 # entries. It tries waiting again after at most this many entries.

@@ -1,12 +1,7 @@
 #!/usr/bin/env bash
-# Runs EntroQ's command eqc against a node over gRPC, directly and through nginx.
-# Run it after changing the gRPC server. It needs the eqc that .github/workflows/e2e.yml installs.
+# Runs EntroQ's command eqc against a node over gRPC, directly and through nginx: scripts/e2e entroq eqc [PATH].
 # Its claims wait longer than the idle timeout of proxies, so it takes two minutes.
-#   scripts/e2e eqc [PATH]        the eqc to run; default: the one on PATH. It is run directly, and through nginx
 set -euo pipefail
-unset CDPATH
-eqc=$(command -v "${1:-eqc}") || { echo "there is no ${1:-eqc}" >&2; exit 2; }
-cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 scripts/lib/venv server,grpc
 scripts/lib/install-debian --unpack nginx
 

@@ -1,0 +1,1 @@
+"""EntroQ's own clients against raftq."""
