@@ -15,11 +15,10 @@ from itertools import product
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import raftq
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 from tests.support.processes.node import REPOSITORY
-
-import raftq
 
 VERSIONS: Final = ("0.14.0", "0.15.0")
 PROGRAMS: Final = REPOSITORY / "tests" / "integration" / "entroq" / "programs"

@@ -10,6 +10,7 @@ BACKOFF_MS: Final = 3_600_000
 EXPIRES_MS: Final = 600_000
 # The delay of a job that needs the result of another job which has been requeued.
 RECHECK_MS: Final = 10_000
+REPLACEMENT_MS: Final = 300_000  # for how long ``after`` finds the replacement of a job
 RETRY = "retrying"
 DEAD = "failed"
 FINISHED = "finished"
@@ -49,6 +50,8 @@ class ModelJob:
     is_followed: bool = False
     was_claimed: bool = False
     was_unblocked: bool = False
+    replacement: "ModelJob | None" = field(default=None, repr=False)
+    replaced_ms: int = 0
 
     def has_ended(self) -> bool:
         return self.state in {"cancelled", FINISHED, GONE} and not self.is_held
@@ -73,6 +76,15 @@ class JobModel:
             found += [other for other in self.jobs if job in other.waits_for and other not in found]
         return found
 
+    def awaited(self, dependency: ModelJob, needs: str) -> ModelJob:
+        """Return the job for which a new dependent waits: the dependency, or its latest replacement."""
+        job = dependency
+        while job.replacement is not None and job.state != FINISHED and needs != "result":
+            if self.now_ms >= job.replaced_ms + REPLACEMENT_MS:
+                break
+            job = job.replacement
+        return job
+
     def _effect(self, job: ModelJob, action: str) -> str:
         self.visited.add((job.state, action))
         return TABLE[job.state, action]
@@ -85,7 +97,8 @@ class JobModel:
         effect = "" if old is None else self._effect(old, action)
         if old is not None and effect == "nothing":
             return old
-        new.waits_for = [*new.dependencies, *self._running(new.key)]
+        awaited = [self.awaited(job, new.needs) for job in new.dependencies]
+        new.waits_for = [*awaited, *self._running(new.key)]
         self.jobs.append(new)
         for ended in [job for job in new.waits_for if job.has_ended()]:
             self._notify(new, ended)
@@ -93,6 +106,8 @@ class JobModel:
             self._unblock(new)
         if old is not None:
             old.is_followed = True
+            if old.state not in {"cancelled", FINISHED}:
+                old.replacement, old.replaced_ms = new, self.now_ms
             if old.state not in {"cancelled", FINISHED} and not new.has_ended():
                 for job in self.jobs:
                     if job is not new and job.needs != "result" and old in job.waits_for:

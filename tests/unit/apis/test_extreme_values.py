@@ -76,6 +76,7 @@ MUST_MATCH: Final = {
     ("CancelRequest", "path"),
     ("DeleteTasksRequest", "path"),
     ("RequeueRequest", "path"),
+    ("RerunRequest", "record"),
     ("DeleteRequest", "path"),
     *[(f"{name}GroupRequest", "path") for name in ("Configure", "Pause", "Resume")],
     *[(f"{name}ScheduleRequest", "group") for name in ("Pause", "Resume", "Trigger")],

@@ -121,6 +121,7 @@ class Episode:
         key, action = pick("abcd"), pick(("enqueue", "enqueue", "replace"))
         cyclic = model.with_dependents(key)
         others = [job for job in model.jobs if job.state != GONE and job not in cyclic]
+        others = [job for job in others if model.awaited(job, "end") not in cyclic]
         new = ModelJob(
             number=len(self.log),
             key=key,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.safe_text.printable import printable, shortened, truncated
+from raftq.safe_text.printable import printable, shortened, truncated, without_nul
 
 
 @pytest.mark.parametrize(
@@ -25,3 +25,7 @@ def test_truncated_keeps_whole_characters_within_its_bytes():
 
 def test_shortened_counts_its_ellipsis():
     assert [shortened("abc", size) for size in (2, 3)] == ["a…", "abc"]
+
+
+def test_without_nul_keeps_the_length() -> None:
+    assert without_nul("a\0b") == "a b"

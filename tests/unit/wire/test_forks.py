@@ -247,3 +247,15 @@ def test_refusal_reason_names_work_that_began_after_the_failure() -> None:
     later = JournalEntry(2, [], [STEP])
     assert forks.refusal_reason([begun, failed], 1) == forks.NO_STEP_TO_REPEAT
     assert "begun other work" in forks.refusal_reason([begun, failed, later], 1)
+
+
+def test_rerun_advice_names_the_first_failed_item_that_was_not_repeated():
+    a, b = (Row("job", "/shop/mail", {}, digest=it, child=it, map=1) for it in "ab")
+    entries = [[START, a, b, STEP], [failed(1), failed(2), failed(3)]]
+    assert forks.rerun_advice(journal(*entries)) == (
+        "To run only the failed child of step 1 again"
+        " (1 more have failed; see raftq jobs /shop/mail --state failed): raftq rerun a"
+    )
+    assert forks.rerun_advice(journal(*entries, [a])).endswith("step 2 again: raftq rerun b")
+    assert forks.rerun_advice(journal(*entries, [a, b])) == ""
+    assert forks.rerun_advice(journal(*entries, [UNDO_1])) == ""

@@ -7,7 +7,7 @@ import pytest
 
 from raftq.system.time_zones import zone_named
 from raftq.wire.names import is_trusted_namespace, schedules_queue
-from raftq.wire.schedules import Schedule, jitter_seed
+from raftq.wire.schedules import Schedule, check_unambiguous, jitter_seed
 
 
 def test_schedule_refuses_short_interval() -> None:
@@ -41,3 +41,10 @@ def test_is_trusted_namespace_includes_that_of_root_app() -> None:
 
 def test_zone_named_accepts_only_names_of_zones() -> None:
     assert [zone_named(it) for it in ("Asia/Tokyo", "Asia")] == [ZoneInfo("Asia/Tokyo"), None]
+
+
+def test_check_unambiguous_refuses_only_six_fields_that_could_begin_with_the_minute() -> None:
+    for text in ("0 3 * * *", "0 30 9 * * *", "0 3 * * * MON"):
+        check_unambiguous(text)
+    with pytest.raises(ValueError, match=r"write '0 3 \* \* 2'.* write '0 3 \* \* FEB \*'"):
+        check_unambiguous("0 3 * * 2 *")

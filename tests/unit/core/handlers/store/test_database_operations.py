@@ -1,9 +1,11 @@
 """What a database tells that keeps the log: tasks that programs have committed there, and lost entries."""
 
+import pytest
 from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import Done
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import numbered_queues
@@ -16,6 +18,24 @@ def test_insert_committed_ignores_queue_limit_and_skips_existing_ids() -> None:
     inserts = [op.Insert("/a", id_, value=b"2") for id_ in ("x", "y", "y")]
     assert table.do(op.InsertCommitted(inserts)) == Done()
     assert {row.id: row.value for row in table.claim("/a", limit=9)} == {"x": b"1", "y": b"2"}
+
+
+@pytest.mark.parametrize(
+    ("rules", "key_rule", "waiting", "dead"),
+    [
+        (1, op.REPLACE_FAILED, [], ["old"]),
+        (2, op.REPLACE_FAILED, ["new"], []),
+        (2, op.KEEP_OLD, [], ["new", "old"]),
+    ],
+)
+def test_insert_committed_replaces_a_dead_letter_if_permitted(rules, key_rule, waiting, dead):
+    table, keyed = TaskTable(), OptionalFields(key="k")
+    table.machine.rules = rules
+    table.change(table.insert("/a", "old", optional=keyed), queue="/a/err", err="boom")
+    options = op.InsertOptions(key_rule=key_rule)
+    table.do(op.InsertCommitted([op.Insert("/a", "new", optional=keyed, options=options)]))
+    assert [row.id for row in table.tasks("/a")] == waiting
+    assert sorted(row.id for row in table.tasks("/a/err")) == dead
 
 
 def test_serial_skip_advances_every_queue_that_issued_integer_ids(monkeypatch) -> None:

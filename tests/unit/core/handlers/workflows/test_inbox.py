@@ -149,6 +149,13 @@ def test_post_needs_permission_on_the_function_also_in_the_dead_letter_queue(
     assert [getattr(outcome, "code", "") for outcome in outcomes] == [by_id, by_key]
 
 
+@pytest.mark.parametrize("rules", [FIRST, NEWEST])
+def test_post_to_a_dead_letter_is_kept_from_format_2_on(table, rules):
+    table.machine.rules = rules
+    table.change(table.started(), queue=QUEUE + "/err", arrival=op.DELAY, err="boom")
+    assert table.send(POST).posted == (Posted("flow", rules != FIRST, QUEUE + "/err"),)
+
+
 def test_parts_of_lists_the_recipients_of_posts():
     assert parts_of(request(POST, BY_KEY)) == [Part("", "flow"), Part(QUEUE)]
 
@@ -223,7 +230,8 @@ def test_seen_refuses_other_writes_after_later_messages(table, part, end):
 def test_post_for_a_version_is_refused_while_the_inbox_has_a_message(table, rules):
     table.machine.rules = rules
     row = table.started()
-    depends = [op.Depend("flow", row.version)]
+    other = table.insert("/other")
+    depends = [op.Depend("flow", row.version), op.Depend(other.id, other.version)]
     first, second = (
         request(POST._replace(signal_id=id_))._replace(depends=depends) for id_ in ("s1", "s2")
     )
