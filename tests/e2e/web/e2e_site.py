@@ -15,7 +15,7 @@ PHONE_WIDTH: Final = 390
 ANSWERS: Final = {
     "workflow": "workflows.html",
     "saga": "workflows/sagas.html",
-    "fan-out": "workflows/execution/children.html",
+    "fan-out": "workflows/children.html",
     "dead-letter": "jobs/retries.html#failed-jobs-and-the-dead-letter-queue",
     "at-least-once": "jobs/idempotency.html",
     "idempotency": "guarantees.html#idempotency-keys",
