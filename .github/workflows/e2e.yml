@@ -15,8 +15,16 @@ jobs:
       - uses: actions/setup-node@v6
         with: {node-version: lts/*}
       - run: scripts/test --all
-      - run: scripts/chaos --shards
-      - run: scripts/chaos --shard-moves
+  shards:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container: {image: "python:3.11-bookworm", options: --privileged --init}
+    strategy:
+      fail-fast: false
+      matrix: {option: [shards, shard-moves]}
+    steps:
+      - uses: actions/checkout@v6
+      - run: scripts/chaos --${{ matrix.option }}
   # On the runner's host, which has a container engine. The suite fails without one.
   compose:
     runs-on: ubuntu-latest
@@ -67,5 +75,5 @@ jobs:
         run: go install github.com/shiblon/entroq/cmd/eqc@a7fbfaada10d941e18a247febb2ba3e996926765
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/e2e ${{ matrix.suite }} ${{ matrix.arguments }}
-      - if: matrix.suite == 'entroq'
+      - if: ${{ !cancelled() && matrix.suite == 'entroq' }}
         run: scripts/e2e entroq eqc

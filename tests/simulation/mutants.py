@@ -50,9 +50,9 @@ from raftq_cluster.core.tables.indexes.job_links import JobLinks
 from raftq_cluster.core.tables.indexes.timers import Timers
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
 from raftq_cluster.service.freeze_guard import FreezeGuard
+from raftq_cluster.service.quotas import capacity
 from raftq_cluster.service.quotas.storage import StorageQuotas
 from raftq_cluster.service.quotas.tenants import Quota
 from raftq_cluster.service.waiters import Waiters
@@ -329,7 +329,7 @@ def never_dead_letter_poison_tasks(patch: Any) -> None:
 
 
 def refuse_all_work_when_full(patch: Any) -> None:
-    patch(service, "starts_work", lambda operation: True)
+    patch(capacity, "starts_work", lambda operation: True)
 
 
 def ignore_disk_space_of_peers(patch: Any) -> None:
@@ -345,7 +345,7 @@ def let_errors_fill_the_disk(patch: Any) -> None:
 
 
 def store_only_whole_error_texts(patch: Any) -> None:
-    patch(service, "with_room_for_failures", lambda operation, load, growth_of: operation)
+    patch(capacity, "with_room_for_failures", lambda operation, load, growth_of: operation)
 
 
 def give_failures_nearly_the_whole_reserve(patch: Any) -> None:

@@ -3,7 +3,7 @@
 Each worker writes a heartbeat to a pipe once a second. The supervisor has N slots (:class:`Slot`).
 Each slot holds one worker that claims tasks, and at most one predecessor that is draining, besides
 those that are set aside. During a restart, the predecessor is first outdated: it keeps claiming
-until its successor does. ``processes`` starts the processes, and ``signals`` runs the main loop.
+until its successor does. ``processes`` starts the processes, and ``posix_signals`` runs the main loop.
 """
 
 import logging

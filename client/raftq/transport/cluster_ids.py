@@ -124,7 +124,7 @@ class ClusterIds:
 
     async def _fetch_shared(self, index: int, timeout_s: float) -> None:
         """Request a node's cluster id. Give up early if another node responds. Concurrent calls share requests."""
-        # ``Client.call`` starts a coroutine without a loop, but a task needs one.
+        # ``Bridge.call`` starts a coroutine without a loop, but a task needs one.
         await enter_loop()
         deadline, request = monotonic() + timeout_s, self._request(index)
         await asyncio.wait({request}, timeout=min(HEAD_START_S, timeout_s / 2))

@@ -200,7 +200,7 @@ async def _time(service: ServiceApi, _document: wire.TimeRequest) -> Result:
     return answer.index, wire.TimeReply(now=answer.value)
 
 
-# How fields are merged: those in ``_EARLIEST`` take the minimum, and those in ``_TOTALS`` and ``_SERIES`` are added up.
+# How fields are merged: those in ``_EARLIEST`` take the minimum, and those in ``_TOTALS`` are added up.
 _EARLIEST: Final = ("oldest_ready_at", "claimable_since")
 
 

@@ -40,7 +40,7 @@ class Load(NamedTuple):
     disk_room: NodeLimit = NO_LIMIT
     # The lowest memory limit (``max_stored_bytes``) among the other nodes. Raft learners do not count.
     max_memory: NodeLimit = NO_LIMIT
-    # The estimated memory for bookkeeping, such as queue objects and indexes; see ``core.tables.overhead``.
+    # The estimated memory for bookkeeping, such as queue objects and indexes; see ``core.tables.store.overhead``.
     overhead_bytes: int = 0
     # The version of the log format that is in force at this node.
     log_format: int = 1
@@ -51,7 +51,7 @@ class Load(NamedTuple):
 
     @property
     def logical_bytes(self) -> int:
-        """The total size that the state machine checks against storage limits; see ``core.handlers.growth``."""
+        """The total size that the state machine checks against storage limits; see ``core.handlers.guards.growth``."""
         return self.value_bytes + self.tasks * TASK_BYTES
 
     @property

@@ -2,6 +2,7 @@
 # Runs EntroQ's command eqc against a node over gRPC, directly and through nginx: scripts/e2e entroq eqc [PATH].
 # Its claims wait longer than the idle timeout of proxies, so it takes two minutes.
 set -euo pipefail
+eqc=$(command -v "${1:-eqc}") || { echo "there is no ${1:-eqc}" >&2; exit 2; }
 scripts/lib/venv server,grpc
 scripts/lib/install-debian --unpack nginx
 

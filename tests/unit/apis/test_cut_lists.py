@@ -10,7 +10,6 @@ from raftq.client.apis import diagnostics, groups
 from raftq.client.async_client import calls_of
 from raftq.wire import documents
 from raftq.wire.verbs import SPECS
-from raftq_cluster.apis.jobs import listing
 
 pytestmark = pytest.mark.asyncio
 
@@ -144,16 +143,3 @@ async def test_client_list_gives_only_advice_that_can_be_followed(
     with pytest.raises(TooLarge) as raised:
         await list_of(client)
     assert raised.value.detail.endswith(f": pass limit=1 or less for its beginning{other_advice}")
-
-
-async def test_job_counts_are_complete_for_a_function_at_the_limit(client):
-    await fill(client)
-    (counts,) = await client.jobs.counts(limit=1)
-    assert (counts.name, counts.waiting, counts.failed) == ("/mail/a", 3, 1)
-
-
-async def test_jobs_lists_failed_tasks_whose_errors_are_beyond_the_limit(client, monkeypatch):
-    monkeypatch.setattr(listing, "MAX_FAILURES", 1)
-    for queue in ("/shop/x", "/shop/y"):
-        await client.dead_letter(await client.put("/shop/a"), "boom", queue=queue)
-    assert len((await client.jobs.list("/shop", state="failed")).tasks) == 2

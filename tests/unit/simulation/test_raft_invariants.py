@@ -42,7 +42,7 @@ def probe(log, term=1, incarnation="n1.1"):
     return SimpleNamespace(
         _incarnation=incarnation,
         wal=log,
-        core=SimpleNamespace(term=term),
+        wrapper=SimpleNamespace(term=term),
         engine=engine,
         data_at=lambda index: log.memory.entry(index)[1],
     )

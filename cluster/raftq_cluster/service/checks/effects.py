@@ -43,7 +43,7 @@ class Effects(NamedTuple):
             leave out permissions that the client already has.
         may_need: a bit mask of the permissions that can be checked only against the state, for example because the
             operation names a task only by its id. Unless the client has these permissions on all queues, its grants
-            go into the log, and the state machine checks them (``core.handlers.authorization``).
+            go into the log, and the state machine checks them (``core.handlers.guards.authorization``).
         stores_data: whether the operation can increase the storage that a prefix uses.
         stores_keys: whether the operation can add extra records to the table of idempotency keys, such as a record that
             a signal was delivered. The operation's own idempotency key does not count.
@@ -127,7 +127,7 @@ def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> I
 
 
 # The effects of pausing or configuring a group. These operations are not charged to a storage quota, because the tables
-# that store them (``core.tables.plans`` and ``pauses``) limit their own size.
+# that store them (``core.tables.claim_order.plans`` and ``pauses``) limit their own size.
 _OF_GROUP: Final = Effects(
     needs=_group_needs,
     may_need=lambda change, _: ADMIN if change.is_path else 0,
@@ -168,7 +168,7 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_keys=_never,
     ),
     # Queue settings are not charged to a storage quota here. The state machine itself limits how many settings each
-    # queue prefix may store (``core.handlers.ceilings``).
+    # queue prefix may store (``core.handlers.guards.ceilings``).
     op.CONFIGURE: Effects(
         needs=lambda configure, _: [(ADMIN, configure.pattern, False)],
         may_need=lambda _configure, _: 0,

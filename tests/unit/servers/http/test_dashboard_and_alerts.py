@@ -15,7 +15,7 @@ from tests.support.in_process.http_node import serving
 from tests.support.processes.node import REPOSITORY
 
 from raftq.wire.diagnosis import Problem, ProblemKind
-from raftq_cluster.apis import verbs
+from raftq_cluster.apis.diagnostics import verbs
 from raftq_cluster.servers.http import operator_endpoints
 
 OF_PROMETHEUS: Final = {"instance", "job"}

@@ -146,7 +146,7 @@ class DigestCheck:
         return is_known or self._engine.send(peer, StateDigestRequest(index))
 
     def _statuses(self, index: int, reachable: set[str]) -> dict[str, str]:
-        """Return the status of each member's digest for entry ``index``, such as ``PENDING`` (see ``backends/api``)."""
+        """Return the status of each member's digest for entry ``index`` (see ``backends/verification``)."""
         comparison = self._comparison_at(index)
         digests = comparison.digests
         states = {}

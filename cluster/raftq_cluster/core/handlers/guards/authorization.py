@@ -7,10 +7,10 @@ queue a task is when the operation is applied. A missing permission has one of t
   the caller does not learn that it exists.
 - Otherwise the whole operation is refused as ``forbidden``.
 
-Links between tasks (``job_links``) are an exception. Suppose that a modification makes task A wait for a hidden task B.
-Treating B as missing would start A too early. So A does wait, but the response omits the link. The caller can still
-infer that B exists, because A does not start. This leak matters only for ids that clients choose, because generated ids
-cannot be guessed.
+Links between tasks (``jobs/job_links``) are an exception. Suppose that a modification makes task A wait for a hidden
+task B. Treating B as missing would start A too early. So A does wait, but the response omits the link. The caller can
+still infer that B exists, because A does not start. This leak matters only for ids that clients choose, because
+generated ids cannot be guessed.
 
 ``move_permissions`` has the rules that depend on a task's other fields.
 """

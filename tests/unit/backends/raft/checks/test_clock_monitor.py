@@ -32,7 +32,7 @@ class OneOfThree:
         members = [SimpleNamespace(id=id_) for id_ in self.consensus.voters]
         self.watch.engine = SimpleNamespace(
             members=members,
-            core=SimpleNamespace(set_round_trip=lambda _round_trip_s: None),
+            raft=SimpleNamespace(set_round_trip=lambda _round_trip_s: None),
             consensus=self.consensus,
             is_established_leader=False,
             transfer=SimpleNamespace(begin_to_best=self.begin_to_best),

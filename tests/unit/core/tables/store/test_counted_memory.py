@@ -34,7 +34,7 @@ def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -> None:
-    monkeypatch.setattr("raftq_cluster.backends.api.UNCOUNTED_BYTES", 0)
+    monkeypatch.setattr("raftq_cluster.backends.status.UNCOUNTED_BYTES", 0)
     built = filled(kind, TASKS)
     chunks = snapshot_of(built)
     restored(chunks)  # with sys.monitoring, coverage allocates memory when a line first runs
