@@ -17,7 +17,7 @@ from raftq_cluster.backends.postgres import backend, log_connection
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Time
-from raftq_cluster.service.freeze_guard import LONG_PAUSE_MS
+from raftq_cluster.service.freeze_guard import LONG_FREEZE_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -80,7 +80,7 @@ async def test_now_ms_keeps_running_after_a_forward_step_in_the_entry_of_another
 async def test_now_ms_of_a_lagging_node_passes_its_pause_in_one_step(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In steps of one reply each, no check of the ``PauseGuard`` would see the pause."""
+    """In steps of one reply each, no check of the ``FreezeGuard`` would see the pause."""
     monkeypatch.setattr(log_connection, "MAX_ROWS", 1)
     clock, is_resumed, seen_ms = ManualClock(), asyncio.Event(), []
     async with (
@@ -99,11 +99,11 @@ async def test_now_ms_of_a_lagging_node_passes_its_pause_in_one_step(
 
         monkeypatch.setattr(connection, "_fetch_log", fetch_after_pause)
         for _ in range(15):
-            clock.now_ms += LONG_PAUSE_MS // 2
+            clock.now_ms += LONG_FREEZE_MS // 2
             await writer.do(op.Tick())
         is_resumed.set()
         await lagging.ask(Time())
-    assert max(later - earlier for earlier, later in pairwise(seen_ms)) > 5 * LONG_PAUSE_MS
+    assert max(later - earlier for earlier, later in pairwise(seen_ms)) > 5 * LONG_FREEZE_MS
 
 
 async def test_now_ms_does_not_run_ahead_of_the_database(database: Database) -> None:
