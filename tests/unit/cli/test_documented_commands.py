@@ -113,7 +113,7 @@ def test_advised_commands_exist(trees) -> None:
         *ADVICE.findall(re.sub("{{.*?}}", "X", (ROOT / "deploy/alerts.yml").read_text("utf-8")))
     }
     assert len(lines) > 100
-    assert all(map(unknown_words, ("raftq queues stop X", "raftqd mend X", "raftq move X --go")))
+    assert all(map(unknown_words, ("raftq queues stop X", "raftqd repair X", "raftq move X --go")))
     assert {line: unknown for line in lines if (unknown := unknown_words(line))} == {}
 
 
