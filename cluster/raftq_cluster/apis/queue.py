@@ -86,7 +86,7 @@ async def _read_listing(
         document.max_value_bytes,
     )
     is_stale = document.consistency == "stale"
-    wanted = listing.filter_of(document, document.text)
+    wanted = listing.filter_of(document)
     if any(wanted) and (document.id or document.key):
         raise Refusal("invalid", "a filter cannot be combined with id or key", field="id")
     if wanted.text:

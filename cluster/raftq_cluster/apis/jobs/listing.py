@@ -79,22 +79,19 @@ class _Scan(NamedTuple):
     states: States  # the requested states that tasks in this queue can have
 
 
-def filter_of(document: wire.TaskFilter, text: str | UnsetType = UNSET) -> TaskFilter:
-    """Convert a request's filter fields and search text to the backend's ``TaskFilter``."""
-    return TaskFilter(**document.filters(), text=text or "")
+def filter_of(document: wire.TaskFilter) -> TaskFilter:
+    """Convert a request's filter fields to the backend's ``TaskFilter``. Only listings have a text and a header."""
+    wanted = TaskFilter(**document.filters())
+    if isinstance(document, wire.TasksRequest | api.JobsRequest):
+        return wanted._replace(text=document.text or "", header=document.header or "")
+    return wanted
 
 
 class Listing:
     """Reads the jobs that a filter selects, with the client's permissions."""
 
-    def __init__(
-        self,
-        call: Call,
-        client: ServiceApi,
-        selection: api.JobFilter,
-        text: str | UnsetType = UNSET,
-    ) -> None:
-        self._filter = filter_of(selection, text)
+    def __init__(self, call: Call, client: ServiceApi, selection: api.JobFilter) -> None:
+        self._filter = filter_of(selection)
         self._call = call
         self._client = client
         self._selection = selection
@@ -268,7 +265,7 @@ async def jobs(
     # Keep the filter the same on all pages, because the backend restarts its search when the filter changes. A client
     # that converts a relative time such as "2 days ago" sends a new ``since`` value with each page. So use the first
     # page's value, which the cursor stores.
-    listing = Listing(call, client, replace(document, since=cursor.time), document.text)
+    listing = Listing(call, client, replace(document, since=cursor.time))
     tasks, following = await listing.page(
         [states], cursor, document.limit, with_values=not document.omit_values
     )
