@@ -28,6 +28,7 @@ Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 _DEAD_LETTER_SUFFIX: Final = "/err"
 _DONE_SUFFIX: Final = "/done/gc=0"
 SCHEDULES_SUFFIX: Final = "/raftq-schedules"
+TOPICS: Final = "raftq-topics"  # a topic is the queue ``APP/raftq-topics/NAME``
 # The ``reason_code`` of a signal whose sender is a token.
 FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records
@@ -81,6 +82,11 @@ def is_for_schedules(queue: str) -> bool:
     That is so if it has schedules, or if a requeue could take its tasks to such a queue.
     """
     return SCHEDULES_SUFFIX in queue
+
+
+def is_topic(queue: str) -> bool:
+    """Return whether nodes copy the tasks of a queue to subscribers. No rule of the state machine depends on it."""
+    return queue.rpartition("/")[0].endswith(f"/{TOPICS}") and role_of(queue) == "work"
 
 
 def schedules_queue(function: str) -> str:

@@ -41,6 +41,22 @@ SQL_REPLACES_FAILED: Final = Feature(2, "An enqueue in SQL replaces a failed or 
 AFTER_FOLLOWS_REPLACEMENTS: Final = Feature(2, "A new job waits for its dependency's replacement.")
 MORE_SETTINGS: Final = Feature(2, "SQS queues leave room for other queue settings.")
 GUARDS_SIGNALS: Final = Feature(2, "A workflow accepts only one signal for a given version.")
+SHARED_LIMITS: Final = Feature(
+    2,
+    "Several queues can share one limit.",
+    (
+        "Settings.shared",
+        "Settings.uses",
+        "ChangeOptions.snooze=limit",
+        "ChangeOptions.snooze=limit_group",
+    ),
+)
+MAX_DELAY: Final = Feature(
+    2,
+    "A debounce can have a max_delay.",
+    ("InsertOptions.max_delay_ms", "OptionalFields.waits_since"),
+)
+TOPICS: Final = Feature(2, "Nodes deliver the messages of topics.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -48,4 +64,7 @@ FEATURES: Final[Sequence[Feature]] = (
     AFTER_FOLLOWS_REPLACEMENTS,
     MORE_SETTINGS,
     GUARDS_SIGNALS,
+    SHARED_LIMITS,
+    MAX_DELAY,
+    TOPICS,
 )

@@ -380,6 +380,17 @@ def settings_command(verb: str, queue: str, options: str = "") -> str:
 
 
 def _blocking_group_limit(queue: QueueStats, stats: GroupStats, now_ms: int) -> Reason | None:
+    if (wait := stats.limit_wait) is not None:
+        if wait.pause is not None:
+            reason = _pause_reason(wait.pause, now_ms)
+            text = reason.text.replace(f"the queue {wait.limit}", "that")
+            reason.text = f"it uses the limit {wait.limit}, and {text}"
+            return reason
+        text = (
+            f"the {wait.setting} of the limit {wait.limit}, which {queue.name} shares, is used up"
+        )
+        do = f"to raise it: {settings_command('set', wait.limit, '--' + wait.setting.replace('_', '-'))} …"
+        return Reason(code=wait.setting, text=text, do=do)
     plan = stats.plan or Plan(queue.name, stats.name)
     next_at = stats.next_claim_at
     limit = plan.max_running or queue.max_running_per_group

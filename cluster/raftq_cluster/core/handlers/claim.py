@@ -9,7 +9,7 @@ from raftq_cluster.core.field_types import batch_of, content_bytes
 from raftq_cluster.core.handlers import modify_parts
 from raftq_cluster.core.handlers.guards import authorization, schedules
 from raftq_cluster.core.handlers.jobs import unblocking
-from raftq_cluster.core.handlers.limits import batches, group_rates
+from raftq_cluster.core.handlers.limits import batches, group_rates, shared_limits
 from raftq_cluster.core.outcomes import (
     CLAIMED,
     MISSING,
@@ -47,6 +47,8 @@ def claim(state: State, claim: op.Claim) -> Outcome:
     # A worker often finishes a dependency and claims again in the same log entry.
     if state.links.ended:
         unblocking.remove_ended_links(state)
+    if state.touched_limits:
+        shared_limits.settle(state)
     if claim.batch_queues:
         return _claim_batches(state, claim)
     if claim.batches_groups:
@@ -73,7 +75,9 @@ def _claim_tasks(state: State, claim: op.Claim) -> Claimed:
         row = _lease(state, queue, claim).row()
         rows.append(row)
         size_bytes += _size_bytes(row)
-        if not queue.claimable_count(state.now_ms):
+        if queue.limit is not None:  # the start has changed what the other members may do
+            queues = _claimable_queues(state, claim.queues)
+        elif not queue.claimable_count(state.now_ms):
             queues.remove(queue)
     return Claimed(tuple(rows))
 
@@ -101,6 +105,8 @@ def _claim_batches(state: State, claim: op.Claim) -> Outcome:
         else:
             queues.remove(queue)
             continue
+        if queue.limit is not None:
+            queues = _claimable_queues(state, claim.queues)
         taken += rows
         turns_left -= 1
         bytes_left -= sum([_size_bytes(row) for row in rows])
@@ -225,8 +231,11 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
     queue = task.queue
     group = task.shared.group
     members = queue.batches.get(batch_of(task.shared.optional), {})
-    fits_queue = bool(members) or queue.free_slots() > 0
-    return "" if fits_queue and (group in members or queue.group_free_slots(group) > 0) else CLAIMED
+    fits = all(
+        (members or it.free_slots() > 0) and (group in members or it.group_free_slots(group) > 0)
+        for it in (queue, queue.limit or queue)
+    )
+    return "" if fits else CLAIMED
 
 
 def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:
@@ -260,6 +269,8 @@ def _claim_by_group(state: State, claim: op.Claim) -> Claimed:
         from_group += 1
         may_go_on = queue.is_limited and queue.running() > running
         group = queue.next_in_batch(row.group, from_group, state.now_ms) if may_go_on else None
-        if group is None and not queue.claimable_count(state.now_ms):
+        if group is None and queue.limit is not None:
+            queues = _claimable_queues(state, claim.queues)
+        elif group is None and not queue.claimable_count(state.now_ms):
             queues.remove(queue)
     return Claimed(tuple(rows))

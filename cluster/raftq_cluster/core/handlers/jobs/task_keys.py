@@ -229,11 +229,22 @@ def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Mod
     for position, insert in enumerate(operation.inserts):
         if position not in keys.duplicates:
             running = _running_before(state, insert, keys.followed.get(position))
-            inserts.append(_relinked(insert, insert.options_or_default, kept_ids, running))
+            due = _not_postponed(state, insert, keys.replaced.get(position))
+            inserts.append(_relinked(due, due.options_or_default, kept_ids, running))
     changes = [
         _relinked(change, change.options_or_default, kept_ids, ()) for change in operation.changes
     ]
     return operation._replace(inserts=inserts, changes=changes)
+
+
+def _not_postponed(state: State, insert: op.Insert, old: Task | None) -> op.Insert:
+    """Shorten the delay of a replacement, so that it is due ``max_delay_ms`` after the first task that did not run."""
+    max_delay_ms = insert.options_or_default.max_delay_ms
+    if not max_delay_ms or old is None or old.row().claims or old.has_ended():
+        return insert
+    since = OptionalFields(*old.shared.optional).waits_since or old.created
+    delay_ms = min(insert.ms, max(0, since + max_delay_ms - state.now_ms))
+    return insert._replace(ms=delay_ms, optional=with_fields(insert.optional, waits_since=since))
 
 
 def _relinked(part: Any, options: Any, kept_ids: dict[str, str], more: Sequence[str]) -> Any:

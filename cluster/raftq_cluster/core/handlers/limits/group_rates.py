@@ -19,7 +19,9 @@ from collections.abc import Iterable
 from itertools import islice
 from sys import maxsize
 
+from raftq_cluster.core.handlers.limits import shared_limits
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key, rate_of
 from raftq_cluster.core.tables.queue import Queue
 
@@ -40,11 +42,18 @@ def next_claim_at(state: State, queue: Queue, group: str) -> int:
 
 
 def consume(state: State, queue: Queue, group: str) -> None:
-    """Use one token of a group, and throttle the group if it has none left."""
-    rate = queue.group_rate(group)
-    if rate is None:
-        return
-    key = group_key(queue.name, group)
+    """Use one token of a group, and throttle the group if it has none left. Also charge the queue's shared limit."""
+    if (rate := queue.group_rate(group)) is not None:
+        _consume(state, group_key(queue.name, group), rate)
+    if queue.limit is not None:
+        queue.limit.note_start(queue, state.now_ms)
+        key = group_key(queue.limit.name, group)
+        if (rate := rate_of(state.settings, key)) is not None:
+            _consume(state, key, rate)
+        shared_limits.settle(state)
+
+
+def _consume(state: State, key: str, rate: Rate) -> None:
     # Right after a rate change, a group with an empty bucket may not be throttled yet, so a claim can get through.
     # ``rate.consume`` then returns a future time, which would use up a token that has not been generated yet. To
     # prevent that, cap ``empty_at_us`` at the current time.
@@ -70,6 +79,7 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
     else:
         state.rate_limits.throttled.remove(key)
     queue_name, _, group = key.partition(" ")
+    state.touch_limit(queue_name, group)
     queue = state.queues.get(queue_name)
     if queue is not None:
         state.save_queue(queue)

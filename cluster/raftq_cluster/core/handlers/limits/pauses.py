@@ -133,8 +133,9 @@ def _new_snooze(state: State, task: Task, ms: int, options: op.ChangeOptions) ->
     """
     if options.snooze == "job":
         return None
-    queue = task.queue.name
-    group = task.shared.group if options.snooze == "group" else None
+    limit = task.queue.limit if options.snooze in ("limit", "limit_group") else None
+    queue = (limit or task.queue).name
+    group = task.shared.group if options.snooze in ("group", "limit_group") else None
     new = Pause(queue, group, True, state.now_ms + min(ms, MAX_SNOOZE_MS), options.snooze_reason)
     return new if state.pauses.has_room_for(new) else None
 

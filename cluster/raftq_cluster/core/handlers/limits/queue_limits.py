@@ -49,6 +49,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
     """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}
+    resumed: set[str] = set()
     failed = []
     for position, task, name, needs_token in _newly_held(state, changes, claimant):
         group = task.shared.group
@@ -59,6 +60,12 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
             group_budgets[name, group] = _Budget(queue.group_free_slots(group), group_tokens)
         fits_queue = queue_budgets[name].charge(needs_token)
         fits_group = group_budgets[name, group].charge(needs_token)
+        # Only a claim takes a turn at a shared limit. A change can at most resume one expired lease under it.
+        if uses := state.settings_of(name).uses:
+            limit = task.queue.limit
+            has_slot = limit and min(limit.free_slots(), limit.group_free_slots(group)) > 0
+            fits_queue = fits_queue and bool(has_slot) and not needs_token and uses not in resumed
+            resumed.add(uses)
         if not (fits_queue and fits_group):
             failed.append(FailedPart(CHANGE, position, task.id, CLAIMED, task.version))
     return failed

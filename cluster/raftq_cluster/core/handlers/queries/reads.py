@@ -530,8 +530,8 @@ def _time(state: State, _query: queries.Time, now_ms: int) -> int:
     return max(state.now_ms, now_ms)
 
 
-def _due_schedules(state: State, _query: queries.DueSchedules, _: int) -> tuple[str, ...] | None:
-    queues = state.schedule_queues.values()
+def _due_schedules(state: State, query: queries.DueSchedules, _: int) -> tuple[str, ...] | None:
+    queues = (state.topic_queues if query.of_topics else state.schedule_queues).values()
     due = (
         queue.name
         for queue in queues

@@ -16,7 +16,7 @@ from msgspec.structs import astuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, PAUSED, RESUMED, Event
 from raftq_cluster.core.handlers.guards import ceilings
-from raftq_cluster.core.handlers.limits import group_rates, pauses
+from raftq_cluster.core.handlers.limits import group_rates, pauses, shared_limits
 from raftq_cluster.core.outcomes import Done, Outcome, Plan, QueueStats, Refused, store_full
 from raftq_cluster.core.rules import MORE_SETTINGS
 from raftq_cluster.core.state import State
@@ -57,8 +57,12 @@ def configure(state: State, operation: op.Configure) -> Outcome:
         refused = refused or _sqs_refusal(state, pattern)
         if refused is not None:
             return refused
+    if (refused := shared_limits.refusal(state, operation, before)) is not None:
+        return refused
     if not state.settings.put(row, state.rules):
         return store_full("max_settings", max_patterns(state.rules))
+    if pattern in state.limits:
+        state.limits[pattern].read_settings()
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
     claimant = operation.claimant

@@ -31,21 +31,16 @@ from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.snapshot import READY, WAITING, Record
 from raftq_cluster.core.state import MachineError, State
-from raftq_cluster.core.tables.claim_order.pauses import PauseTable
-from raftq_cluster.core.tables.containers.by_name import ByName
 from raftq_cluster.core.tables.containers.sorted_list import Deadlines
 from raftq_cluster.core.tables.discarded import free_in_steps
 from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.indexes.failures import FailureTable
-from raftq_cluster.core.tables.indexes.gc_index import GcIndex
 from raftq_cluster.core.tables.indexes.job_links import JobLinks
-from raftq_cluster.core.tables.indexes.rate_tokens import RateLimits
 from raftq_cluster.core.tables.indexes.task_keys import TaskKeys
 from raftq_cluster.core.tables.indexes.timers import Timers
 from raftq_cluster.core.tables.indexes.workflow_index import WorkflowIndex
-from raftq_cluster.core.tables.numbered_queues import NumberedQueues
-from raftq_cluster.core.tables.settings import SettingsTable, max_patterns
+from raftq_cluster.core.tables.settings import max_patterns
 from raftq_cluster.core.tables.store.import_progress import ImportProgress
 from raftq_cluster.core.tables.store.overhead import Overhead
 from raftq_cluster.core.tables.store.prefixes import PrefixTable
@@ -244,21 +239,14 @@ def discard(state: State) -> None:
     state.freeing = chain(
         state.freeing or (), free_in_steps(old, state.save_queue), state.timers.free()
     )
-    state.queues = ByName()
+    state.init_queues()
     state.tasks = {}
     state.logs = {}
     state.timers = Timers()
-    state.gc_index = GcIndex()
-    state.schedule_queues = {}
-    state.numbered_queues = NumberedQueues()
-    state.settings = SettingsTable()
-    state.pending_patterns = {}
     state.prefixes = PrefixTable()
     state.links = JobLinks()
     state.task_keys = TaskKeys()
     state.keys = IdempotencyTable(state.copies)
-    state.rate_limits = RateLimits()
-    state.pauses = PauseTable()
     state.expiring = Deadlines()
     state.failures = FailureTable()
     state.retried_failures = FailureTable()

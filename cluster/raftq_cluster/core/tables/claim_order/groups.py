@@ -46,7 +46,7 @@ finds them, so that a claim does not search through the groups whose batches are
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from heapq import heapify, heappop, merge
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -324,6 +324,7 @@ class GroupedReady(Generic[T]):
         "_throttled",
         "_twins",
         "_views",
+        "blocked",
         "claimable_total",
         "shares",
         "woken_total",
@@ -354,6 +355,7 @@ class GroupedReady(Generic[T]):
         self.shares = Shares(overhead)
         self._throttled: set[str] = set()  # groups that wait for a rate token
         self._paused: set[str] = set()
+        self.blocked: Container[str] = ()  # ``Limit.blocked``, if the queue uses a shared limit
 
         # Totals over the groups in the run queues; see ``_add_to_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
@@ -761,9 +763,17 @@ class GroupedReady(Generic[T]):
         # Do not create a missing group, or the nodes' states could diverge. For a group without tasks, a node restored
         # from a snapshot may lack the name in ``_throttled``, so only some nodes may get past the early return above.
         # Only those nodes would create the group, which changes the fair-queueing state (``shares.recall``).
+        self.recheck(name)
+
+    def recheck(self, name: str) -> None:
+        """Move a group, if it exists, because it has become throttled or blocked, or no longer is."""
         if (group := self._groups.get(name)) is not None:
             group.held_back_at = self._clock.now_ms
             self._reposition(group)
+
+    def busy_in(self, name: str) -> int:
+        """Return how many workers a group occupies."""
+        return self._groups[name].busy if name in self._groups else 0
 
     def set_paused(self, name: str, is_paused: bool) -> None:
         """Set whether a group is paused or snoozed. If so, none of its tasks can be claimed, even started workflows."""
@@ -855,8 +865,8 @@ class GroupedReady(Generic[T]):
         if self._due_groups is not None:
             self._due_groups.changed[group.name] = None
         ready = len(group.ready)
-        is_throttled = group.name in self._throttled and not group.is_twin
-        if ready == 0 or is_throttled or group.name in self._paused:
+        is_throttled = group.name in self._throttled or group.name in self.blocked
+        if ready == 0 or (is_throttled and not group.is_twin) or group.name in self._paused:
             self._unschedule(group)
             return
         held = group.held

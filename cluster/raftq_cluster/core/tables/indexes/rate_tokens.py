@@ -90,6 +90,8 @@ class RateLimits:
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = queue.rate.wake_ms(queue.empty_at_us)
+        if due_ms <= now_ms and queue.limit is not None and queue.ready and not queue.paused:
+            due_ms = queue.limit.wake_ms(now_ms)
         if due_ms <= now_ms and queue.batch_size > 1 and not queue.paused:
             due_ms = queue.batch_due_ms() or 0
         if due_ms > now_ms:
@@ -162,6 +164,10 @@ class RateLimits:
         """Return the time up to which a group or an empty queue has used its tokens; 0 if no bucket is stored."""
         return self._buckets.number_of(name)
 
+    def is_throttled(self, name: str, group: str) -> bool:
+        """Return whether a group of a queue or of a shared limit waits for a token."""
+        return group_key(name, group) in self.throttled
+
     def has_buckets(self) -> bool:
         """Return whether any token bucket is stored. A bucket can remain after its rate limit was removed."""
         return len(self._buckets) > 0
@@ -174,7 +180,8 @@ class RateLimits:
         """Restore the token bucket of a rate-limited queue that was empty and is now being created again."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
-        self._remove_bucket(queue.name)
+        if queue.effective.uses != queue.name:  # otherwise the bucket is that of a shared limit
+            self._remove_bucket(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""
