@@ -49,6 +49,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "workflows": Entry("workflows", "List live and ended workflows"),
         "get": Entry("get", "Show a job, workflow or task, by id or key"),
         "history": Entry("history", "Search the jobs that have ended"),
+        "trace": Entry("trace", "List the live and ended jobs that have a header"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),

@@ -24,6 +24,7 @@ from raftq.wire import (
     schedule_documents,
     streams,
     task_logs,
+    trace,
     verification,
     workflows,
 )
@@ -201,6 +202,14 @@ _ALL: Final = (
         jobs.JobCountsRequest,
         jobs.JobCountsReply,
         "Count jobs by function and state",
+    ),
+    VerbSpec(
+        "trace",
+        "GET",
+        "/v1/trace",
+        trace.TraceRequest,
+        trace.TraceReply,
+        "List the live and ended jobs that have a header",
     ),
     VerbSpec(
         "cancel",

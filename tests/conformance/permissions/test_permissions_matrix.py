@@ -220,7 +220,7 @@ def placed(request: Any, place: str) -> Any:
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
-    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}}
+    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}, "headers": {"order": "7"}}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
@@ -335,7 +335,7 @@ FILE_ALONE: Final = {
     "series",
     "durations",
 }
-FILE_ALONE.update(("search_history", "history_stats", "delete_history"))
+FILE_ALONE.update(("search_history", "history_stats", "delete_history", "trace"))
 
 
 class Agent(PolicyAgent):

@@ -121,6 +121,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "job": (sees({"id": "T"}),),
     "jobs": (requires({"queue": "Q"}, "read"), sees({"path": "Q"}), sees({"state": "failed"})),
     "job_counts": (sees({"exact": ["Q"]}), sees({})),
+    "trace": (sees({"header": "order=7"}), sees({"header": "order=7", "path": "Q"})),
     "cancel": (
         sees({"ids": ["T"]}, "change"),
         sees({"ids": ["T"], "dry_run": True}, "change"),

@@ -20,6 +20,7 @@ LISTS = {
     "groups": ({"queue": "/mail/a"}, "groups"),
     "queues": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "queues"),
     "job_counts": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "functions"),
+    "trace": ({"header": "group=x"}, "jobs"),
     "namespaces": ({}, "namespaces"),
     "failures": ({}, "failures"),
     "durations": ({}, "queues"),
@@ -34,7 +35,7 @@ async def fill(client):
         (task,) = await client.claim(queue)
         await client.dead_letter(task, "boom")
         await client.modify(
-            inserts=[Insert(queue, group=name) for name in "xyz"],
+            inserts=[Insert(queue, group=name, headers={"group": name}) for name in "xyz"],
             doc_inserts=[DocInsert(queue, name) for name in "xyz"],
         )
 

@@ -341,6 +341,19 @@ JOBS_WITH_STATE: Final = JOBS._replace(
         *_JOB_DETAIL_COLUMNS,
     )
 )
+TRACED_JOBS: Final = TableLayout(
+    noun="job",
+    key="id",
+    columns=(
+        Column("created", "CREATED", _time_field("created")),
+        Column("id", "ID", _field("id")),
+        Column("queue", "FUNCTION", _field("queue"), min_chars=16),
+        Column("state", "STATE", _field("state")),
+        Column("parent", "PARENT", _field("parent"), wide=True),
+        Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS, only_if_any=True),
+    ),
+    document=document_of,
+)
 JOB_COUNTS: Final = TableLayout(
     noun="function",
     key="name",

@@ -214,17 +214,17 @@ def _is_claimed_dead_letter(task: wire.Task) -> bool:
 
 
 async def queues_under(
-    call: Call, client: ServiceApi, path: str | UnsetType
+    call: Call, client: ServiceApi, path: str | UnsetType, *, with_plain: bool = False
 ) -> tuple[int, list[Queue]]:
     """Return the log index and the readable queues at or below a path, sorted by name.
 
-    Without a path, return the queues of all functions.
+    Without a path, return the queues of all functions, or all queues if ``with_plain`` is set.
     """
     index, reply = await call(client, "queues", _queues_at(path, limit=MAX_QUEUES))
     if reply.more:
         detail = f"there are more than {MAX_QUEUES:,} queues: give a longer path"
         raise Refusal("too_large", detail, field="path")
-    if path:
+    if path or with_plain:
         return index, reply.queues
     return index, [
         queue for queue in reply.queues if api.may_be_function(queue.function or queue.name)

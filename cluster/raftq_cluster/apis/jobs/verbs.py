@@ -6,6 +6,7 @@ from functools import partial
 from raftq.wire import documents as wire
 from raftq_cluster.apis.jobs import actions, bulk, listing, streams
 from raftq_cluster.apis.jobs.rerun import rerun
+from raftq_cluster.apis.jobs.trace import trace
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Result, Verb
 from raftq_cluster.apis.shard_rules import LOCAL, Forward
 from raftq_cluster.service.api import ServiceApi
@@ -35,6 +36,7 @@ def job_verbs(call: Call) -> tuple[Verb, ...]:
         AsyncVerb("stream", partial(streams.read, call), LOCAL),
         AsyncVerb("jobs", partial(listing.jobs, call), LOCAL),
         AsyncVerb("job_counts", partial(listing.job_counts, call), LOCAL),
+        AsyncVerb("trace", partial(trace, call), LOCAL),
         AsyncVerb("cancel", partial(actions.cancel, call), LOCAL),
         AsyncVerb("rerun", partial(rerun, call), LOCAL),
         AsyncVerb("requeue", partial(actions.requeue, call), LOCAL),

@@ -327,6 +327,7 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"id": _ID, "accepted": True},
     ),
     "jobs": Example({"path": "/mail", "state": "failed"}, {"tasks": []}),
+    "trace": Example({"header": "order=123"}, {"jobs": [], "gaps": []}),
     "job_counts": Example(
         {"prefix": ["/mail/"]},
         {
