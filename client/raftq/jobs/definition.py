@@ -130,6 +130,7 @@ class CallOptions(TypedDict, total=False):
     key: str
     replace: bool
     delay_s: float
+    max_delay_s: float
     at_ms: int  # since the epoch
     after: list[Any]  # the ``Job`` handles to wait for
     after_any_end: bool
@@ -138,6 +139,7 @@ class CallOptions(TypedDict, total=False):
     keep_ms: int
     expires_ms: int
     history: bool
+    headers: dict[str, str]
     connection: Any
 
 

@@ -63,6 +63,7 @@ CALL_OPTION_NAMES: Final = (
     "replace",
     "after_any_end",
     "delay",
+    "max_delay",
     "at",
     "after",
     "priority",
@@ -70,6 +71,7 @@ CALL_OPTION_NAMES: Final = (
     "keep",
     "expires",
     "history",
+    "headers",
     "connection",
 )
 """The keywords of ``JobFunction.options``. They are repeated here, because importing that class would be circular."""

@@ -15,6 +15,7 @@ from raftq.testing import InMemoryApp
 from raftq.workflows.journal import read_journal
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
+NOW_MS = NOW.timestamp() * 1_000
 ENQUEUES = {"enqueue", "batch", "then", "flow.child", "flow.map", "flow.enqueue"}
 QUEUED = {*ENQUEUES, "schedule"}
 RUNS = {*QUEUED, "flow.step"}
@@ -74,6 +75,7 @@ TABLE = [
     ("options", "key", "k", ENQUEUES - {"flow.map"}, is_stored("key", "k")),
     ("options", "replace", True, {"enqueue", "batch", "then"}, lambda case: case.runs),
     ("options", "delay", "1h", ENQUEUES, is_stored("state", "scheduled")),
+    ("options", "max_delay", "2m", {"enqueue", "batch", "then"}, lambda case: case.task().at <= NOW_MS + 120_000),
     ("options", "at", NOW.replace(year=2031), ENQUEUES, is_stored("state", "scheduled")),
     ("options", "after", None, ENQUEUES, is_stored("state", "blocked")),
     ("options", "after_any_end", True, ENQUEUES, lambda case: case.runs),
@@ -82,6 +84,7 @@ TABLE = [
     ("options", "keep", "2h", ENQUEUES, is_stored("keep_ms", 7_200_000)),
     ("options", "expires", "1h", ENQUEUES, is_stored("expires_ms", 3_600_000)),
     ("options", "history", False, ENQUEUES, is_stored("headers", {"raftq-history": "off"})),
+    ("options", "headers", {"order": "7"}, ENQUEUES, is_stored("headers", {"order": "7"})),
     ("options", "connection", "db", {"enqueue", "batch"}, lambda case: case.connections == ["db"]),
     *[("flow.options", name, RETRIES[name], {"flow.step"}, RETRY_EFFECTS[name]) for name in RETRIES],
     ("flow.options", "name", "other", IN_FLOW, lambda case: case.steps()[0] == "other"),
@@ -131,6 +134,10 @@ class Case:
         if self._name == "replace":
             work.options(key="k", delay="1h").enqueue()
             options["key"] = "k"
+        if self._name == "max_delay":
+            options |= {"key": "k", "replace": True, "delay": "2m"}
+            work.options(**options).enqueue()
+            self._clock.jump(60_000)
         if self._name.startswith("after"):
             options["after"] = [self.app.job(external=True)(undo).enqueue(None)]
             if self._name == "after_any_end":
@@ -164,6 +171,7 @@ class Case:
             self._errors.append(error)
 
     def run(self, jobs):
+        self._clock = jobs.queue.clock
         work = self._function()
 
         @self.app.job(attempts=1)
@@ -202,7 +210,7 @@ def test_option_takes_effect_or_raises(row, way, monkeypatch):
             case.run(jobs)
             assert has_effect(case)
         else:
-            named = "rate" if name == "burst" else name  # which it needs
+            named = {"burst": "rate", "max_delay": "replace"}.get(name, name)  # which it needs
             with pytest.raises((TypeError, raftq.MisuseError), match=f"{named}="):
                 case.run(jobs)
 
