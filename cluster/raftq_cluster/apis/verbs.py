@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.wire import documents as wire
-from raftq_cluster.apis import cluster, docs, groups, history, queue
+from raftq_cluster.apis import cluster, docs, groups, history, queue, subscriptions
 from raftq_cluster.apis.diagnostics.verbs import diagnostic_verbs
 from raftq_cluster.apis.jobs.verbs import job_verbs
 from raftq_cluster.apis.kinds import AsyncVerb, CompoundVerb, OperationVerb, Result, Verb
@@ -81,6 +81,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     *groups.VERBS,
     *history.VERBS,
     *cluster.VERBS,
+    *subscriptions.VERBS,
     *job_verbs(_call_by_name),
     *workflow_verbs(_call_by_name),
     *schedule_verbs(_call_by_name),

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Json: TypeAlias = dict[str, Any]
 
 _NOW_MS: Final = 1_800_000_000_000
+_SUBSCRIPTION: Final = {"topic": "/shop/raftq-topics/paid", "queue": "/mail/receipt"}
 _SCHEDULE_NAME: Final[dict[str, Any]] = {"queue": "/shop/report", "key": "acme"}
 _SCHEDULE: Final[dict[str, Any]] = _SCHEDULE_NAME | {
     "group": "acme", "schedule": "0 3 * * *", "timezone": "Asia/Tokyo", "arguments": {"shop": "acme"}, "meta": {},
@@ -382,6 +383,9 @@ EXAMPLES: Final[dict[str, Example]] = {
     "resume_schedule": Example(_SCHEDULE_NAME, {"due": _NOW_MS, "paused": False}),
     "trigger_schedule": Example(_SCHEDULE_NAME, {"id": _ID, "queue": "/shop/report"}),
     "delete_schedule": Example(_SCHEDULE_NAME, {"deleted": True}),
+    "subscribe": Example(_SUBSCRIPTION, {"changed": True}),
+    "unsubscribe": Example(_SUBSCRIPTION, {"changed": True}),
+    "subscriptions": Example({"path": "/shop"}, {"subscriptions": [_SUBSCRIPTION]}),
     "delete_tasks": Example(
         {"queue": "/mail/out/err", "err": "no such mailbox"},
         {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},

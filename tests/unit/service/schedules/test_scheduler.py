@@ -15,9 +15,10 @@ from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
+from raftq_cluster.service.consumer import BATCH_SIZE, LEASE_MS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.schedules import scheduler, stored
-from raftq_cluster.service.schedules.scheduler import CLAIMANT, LEASE_MS
+from raftq_cluster.service.schedules.scheduler import CLAIMANT
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -279,7 +280,7 @@ async def test_scheduler_rests_half_of_the_time_after_a_burst(node, monkeypatch)
 
     async def full_batch():
         clock.jump(1_000)
-        return scheduler.BATCH_SIZE
+        return BATCH_SIZE
 
     async def sleep(delay_s):
         rests.append(delay_s)

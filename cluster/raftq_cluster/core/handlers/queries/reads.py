@@ -14,7 +14,7 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.wire.names import work_queue_of
+from raftq.wire.names import is_topic, work_queue_of
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import FROM_STUB, schedule_name
 from raftq_cluster.core.handlers.guards.growth import TASK_BYTES
@@ -530,7 +530,7 @@ def _time(state: State, _query: queries.Time, now_ms: int) -> int:
     return max(state.now_ms, now_ms)
 
 
-def _due_schedules(state: State, query: queries.DueSchedules, _: int) -> tuple[str, ...] | None:
+def _due_queues(state: State, query: queries.DueQueues, _: int) -> tuple[str, ...] | None:
     queues = (state.topic_queues if query.of_topics else state.schedule_queues).values()
     due = (
         queue.name
@@ -538,6 +538,11 @@ def _due_schedules(state: State, query: queries.DueSchedules, _: int) -> tuple[s
         if not queue.is_closed and queue.claimable_count(state.now_ms)
     )
     return tuple(islice(due, MAX_ROWS)) if queues else None
+
+
+def _topic_names(state: State, _query: queries.TopicNames, _: int) -> list[str]:
+    names = dict.fromkeys([*state.topic_queues, *filter(is_topic, state.docs.functions)])
+    return [name for name in names if not state.prefixes.is_closed(name)]
 
 
 def _digest(state: State, _query: queries.Digest, _: int) -> str:
@@ -566,6 +571,7 @@ HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.WorkflowFunctions: workflow_list.functions,
     queries.Workflows: workflow_list.workflows,
     queries.DeadChildren: _dead_children,
-    queries.DueSchedules: _due_schedules,
+    queries.DueQueues: _due_queues,
+    queries.TopicNames: _topic_names,
     queries.Digest: _digest,
 }

@@ -1,0 +1,31 @@
+"""``client.subscriptions``: which queues get the messages of which topics."""
+
+import builtins
+
+from msgspec import UNSET, UnsetType
+
+from raftq.client.calls import Calls
+from raftq.wire import subscriptions as api
+
+
+class AsyncSubscriptionsApi:
+    """``client.subscriptions``: the subscriptions of queues to topics. ``@app.job(on=…)`` needs none of these calls."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+
+    async def list(self, path: str | UnsetType = UNSET) -> builtins.list[api.Subscription]:
+        """List the subscriptions, or those whose topic or queue is at or below ``path``."""
+        request = api.SubscriptionsRequest(path=path)
+        reply = await self._calls.reply("subscriptions", request, api.SubscriptionsReply)
+        return reply.subscriptions
+
+    async def add(self, topic: str, queue: str, *, in_code: bool = False) -> bool:
+        """Copy each later message of ``topic`` to ``queue``. Return whether the subscription is new."""
+        request = api.SubscribeRequest(topic=topic, queue=queue, in_code=in_code)
+        return (await self._calls.reply("subscribe", request, api.SubscriptionReply)).changed
+
+    async def delete(self, topic: str, queue: str) -> bool:
+        """End a subscription, and return whether there was one. The copies that the queue has are kept."""
+        request = api.UnsubscribeRequest(topic=topic, queue=queue)
+        return (await self._calls.reply("unsubscribe", request, api.SubscriptionReply)).changed

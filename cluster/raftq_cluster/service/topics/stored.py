@@ -1,0 +1,59 @@
+"""How subscriptions are stored.
+
+A subscription is a doc whose key is the topic, and whose secondary key is the queue. The relay acts on it without a
+token. So neither of the two teams may write it: a forged doc could write into any queue, or read any topic. All
+subscriptions are therefore in one namespace that belongs to no app, and only ``apis/subscriptions`` writes there.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+
+from raftq.wire.names import is_topic
+from raftq.wire.subscriptions import MAX_SUBSCRIPTIONS
+from raftq_cluster.core.outcomes import DocRow
+from raftq_cluster.core.queries import Docs
+from raftq_cluster.service.checks.names import check_queue
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.schedules.runs import is_function
+
+NAMESPACE: Final = "/raftq-subscriptions"
+# Concurrent requests can exceed the limit on subscriptions by a few.
+_MAX_DOCS: Final = 2 * MAX_SUBSCRIPTIONS
+
+
+def id_of(topic: str, queue: str) -> str:
+    """Return the id of a subscription's doc. It is a hash, because the two names can be longer than an id."""
+    return blake2b(f"{topic} {queue}".encode(), digest_size=16).hexdigest()
+
+
+def docs_query(topic: str | None, *, omit_values: bool = False) -> Docs:
+    """Return the query for the subscriptions of a topic, or for all of them."""
+    return Docs(NAMESPACE, (), topic, "", "", _MAX_DOCS, omit_values=omit_values)
+
+
+def check_subscription(topic: str, queue: str) -> None:
+    """Raise ``Refusal`` unless ``queue`` can subscribe to ``topic``."""
+    check_queue(topic, "topic")
+    check_queue(queue)
+    if not is_topic(topic):
+        raise Refusal(
+            "invalid", f"{topic} is no topic: write /APP/raftq-topics/NAME", field="topic"
+        )
+    if is_topic(queue) or not is_function(queue):
+        raise Refusal("invalid", f"{queue} cannot subscribe: write /APP/FUNCTION", field="queue")
+
+
+def valid_docs(docs: Iterable[DocRow]) -> list[DocRow]:
+    """Return the docs that are subscriptions. An operator can write others into their namespace."""
+    return [doc for doc in docs if _is_valid(doc.id, doc.key, doc.secondary_key)]
+
+
+@lru_cache(MAX_SUBSCRIPTIONS)  # the relay asks for each batch of messages
+def _is_valid(id_: str, topic: str, queue: str) -> bool:
+    try:
+        check_subscription(topic, queue)
+    except Refusal:
+        return False
+    return id_ == id_of(topic, queue)
