@@ -71,6 +71,7 @@ class WorkerStatus(NamedTuple):
     queues: tuple[str, ...]
     # When the worker stopped or lost its connection; 0 if the worker is not known to have ended.
     ended_at: int = 0
+    has_free_slots: bool = False  # False also if that is not known; see ``service/workers``
 
 
 class MemberStatus(NamedTuple):

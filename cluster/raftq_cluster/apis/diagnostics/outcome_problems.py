@@ -17,7 +17,7 @@ from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.apis.diagnostics.stalled_workers import hangs, stall_problem
 from raftq_cluster.apis.diagnostics.task_progress import ProgressChecker, allowed_ms
 from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND, MAX_QUEUES, PROGRESS_MS
-from raftq_cluster.apis.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.apis.diagnostics.waiting_reasons import is_on_hold, reason_of
 from raftq_cluster.core.field_types import WORKFLOW, is_started, schedule_of
 from raftq_cluster.core.outcomes import GroupStats, QueueStats, TaskRow
 from raftq_cluster.core.permissions import READ
@@ -101,7 +101,7 @@ class _Check:
         # If tasks are only waiting for a worker to claim them, do not count the queue as stalled. Another check reports
         # that case, as ``queue_backlog``.
         is_about_to_run = queue.woken or (queue.claimable and not outcomes.tried_at)
-        if queue.paused or queue.batch_due_at or is_about_to_run:
+        if is_on_hold(queue) or queue.batch_due_at or is_about_to_run:
             return self._now_ms
         # After an idle period, the first job needs time to finish. So start counting no earlier than its claim.
         # ``tried_at`` is the time of the first claim after the most recent end of a task.
@@ -172,6 +172,7 @@ class _Check:
         """
         groups = await read(self._service, Groups(queue.name, MAX_READ))
         groups = [group for group in groups if group.ready and not _is_paused(group)]
+        groups = [group for group in groups if not _waits_for_others(queue, group)]
         has_snooze = queue.snoozed_until or any(group.pause for group in groups)
         behind_snooze = await self._due_behind_snoozes(queue) if has_snooze else {}
         idle_since = self._idle_since(queue)
@@ -272,7 +273,7 @@ class _Check:
         for run in sorted(await read(self._service, query), key=lambda run: run.created):
             runs[run.queue].append(run)
         queues = await queue_stats(self._service, *filter(self._is_wanted, runs))
-        return [(queue, runs[queue.name]) for queue in queues if not queue.paused][:MAX_QUEUES]
+        return [(queue, runs[queue.name]) for queue in queues if not is_on_hold(queue)][:MAX_QUEUES]
 
     async def _skipped_since(self, run: TaskRow) -> int:
         """Return the time at which the unfinished job ``run`` starts to make its schedule skip runs.
@@ -315,7 +316,14 @@ class _Check:
 
 
 def _is_paused(group: GroupStats) -> bool:
-    return group.pause is not None and not group.pause.is_snooze
+    pauses = (group.pause, group.limit_wait and group.limit_wait.pause)
+    return any(pause and not pause.is_snooze for pause in pauses)
+
+
+def _waits_for_others(queue: QueueStats, group: GroupStats) -> bool:
+    """Return whether a group runs nothing because a setting of its shared limit is used up."""
+    wait = queue.limit_wait or group.limit_wait
+    return wait is not None and wait.pause is None and not group.running
 
 
 def _allowed_wait_ms(queue: QueueStats, group: GroupStats) -> int:

@@ -7,7 +7,7 @@ node also writes an empty entry, to test whether the log still commits.
 ``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, full memory and disks from
 ``capacity_problems``, failing tasks from ``task_problems``, and stuck workflows from ``workflow_problems`` and
 ``held_slots``. ``stalled_workers`` finds hung tasks, and ``outcome_problems`` finds work that does not get done for any
-other reason. The rest of this module finds the problems of queues.
+other reason. ``limit_problems`` examines shared limits. The rest of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -23,6 +23,7 @@ from raftq.wire.worker_names import place_of
 from raftq_cluster.apis.diagnostics import stalled_workers
 from raftq_cluster.apis.diagnostics.capacity_problems import capacity_problems
 from raftq_cluster.apis.diagnostics.held_slots import held_slot_problems
+from raftq_cluster.apis.diagnostics.limit_problems import limit_problems
 from raftq_cluster.apis.diagnostics.local_reads import read
 from raftq_cluster.apis.diagnostics.node_problems import commit_problems, node_problems
 from raftq_cluster.apis.diagnostics.outcome_problems import outcome_problems
@@ -35,6 +36,7 @@ from raftq_cluster.apis.diagnostics.thresholds import (
 )
 from raftq_cluster.apis.diagnostics.waiting_reasons import (
     and_more,
+    is_on_hold,
     is_plain_queue,
     limit_reason,
     needs_worker,
@@ -76,17 +78,13 @@ async def find_problems(
     except Refusal as refusal:
         if refusal.code != "unavailable":
             raise
-        what = "The node cannot read its tasks"
-        why = refusal.detail
-        do = "raftq check"
-        problem = Problem(kind="no_leader", severity="critical", what=what, why=why, do=do)
-        return status.index, [problem]
+        return status.index, [_unreadable_state(refusal)]
     # ``commit_problems`` makes a test write, which also advances the state machine's clock. Call it first, so that the
     # read below sees the tasks that have become due.
     write_problems = await commit_problems(service, status)
     status = service.cluster()  # refresh: the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_LISTED_QUEUES), stale=True)
-    queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
+    queues = [it for it in answer.value if not only or it.name in only or it.uses in only]
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if queue.claimable]
     unserved = await unserved_queues(
@@ -94,7 +92,9 @@ async def find_problems(
     )
     unpolled = _unpolled_functions(status, claimable, workers, now_ms)
     unpolled = [queue for queue in unpolled if not _has_recent_claims(service, queue)]
-    active = [queue for queue in queues if not queue.paused and role_of(queue.name) != "schedules"]
+    active = [
+        queue for queue in queues if not is_on_hold(queue) and role_of(queue.name) != "schedules"
+    ]
     maybe_late = [queue for queue in active if queue not in unserved and queue not in unpolled]
     stuck, explained = await workflow_problems(service, now_ms, only)
     problems = [
@@ -106,6 +106,7 @@ async def find_problems(
         *await task_problems(service, now_ms, only, explained),
         *await stalled_workers.worker_stalls(service, claimable, now_ms),
         *await stalled_workers.limit_stalls(service, active, now_ms),
+        *await limit_problems(service, queues, now_ms),
         *stuck,
         *await held_slot_problems(service, answer.value, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
@@ -114,8 +115,16 @@ async def find_problems(
     # Skip the progress check for queues that already have a problem, because that problem explains a lack of progress.
     # The exception is ``tasks_failed``, which is only about earlier failures.
     reported = {problem.queue for problem in problems if problem.kind != "tasks_failed"}
+    reported |= {queue.name for queue in queues if queue.uses in reported}
     problems += await outcome_problems(service, now_ms, only, reported)
     return answer.index, sorted(problems, key=urgency)
+
+
+def _unreadable_state(refusal: Refusal) -> Problem:
+    what = "The node cannot read its tasks"
+    return Problem(
+        kind="no_leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
+    )
 
 
 def urgency(problem: Problem) -> tuple[int, int]:

@@ -45,7 +45,8 @@ from raftq_cluster.core.field_types import (
     is_suspended,
     reason_code_of,
 )
-from raftq_cluster.core.outcomes import GroupStats, Pause, Plan, QueueStats, TaskRow
+from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, Plan, QueueStats, TaskRow
+from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import Groups, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
@@ -140,13 +141,13 @@ async def _reason_of(service: ServiceApi, task: TaskRow, now_ms: int, depth: int
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
     (group,) = await read(service, Groups(task.queue, group=task.group))
-    limit = _pause_of(queue, group, now_ms)
-    # Check the queue's and the group's limits only for a task that has not started. A workflow that resumes after a
-    # wait is exempt from them.
-    if not is_started(task.optional):
-        limit = (
-            limit or _blocking_limit(queue, now_ms) or _blocking_group_limit(queue, group, now_ms)
-        )
+    is_readable = await may_read_limit(service, queue)
+    # Check the limits only for a task that has not started. A workflow that resumes after a wait is exempt from them.
+    if is_started(task.optional):
+        limit = _own_pause(queue, group, now_ms)
+    else:
+        limit = pause_of(queue, group, now_ms, is_readable=is_readable)
+        limit = limit or limit_of(queue, group, now_ms, is_readable=is_readable)
     return limit or await worker_reason(service, queue, now_ms)
 
 
@@ -287,6 +288,7 @@ async def group_documents(
     """Return the response documents for some groups of a queue, each with the pause or limit that blocks it."""
     now_ms = await read(service, Time())
     queues = await queue_stats(service, name)
+    is_readable = all([await may_read_limit(service, queue) for queue in queues])
     documents = []
     for row in rows:
         document = Group(
@@ -302,14 +304,14 @@ async def group_documents(
             document.rate = row.plan.rate
         reason = row.pause and _pause_reason(row.pause, now_ms)
         for queue in queues:  # runs once, or not at all if the queue is empty
-            reason = _pause_of(queue, row, now_ms)
+            reason = pause_of(queue, row, now_ms, is_readable=is_readable)
             # Check the limits only if they apply to some of the group's ready tasks. Workflows that resume after a wait
             # (counted in ``row.woken``) are exempt from limits.
             if row.ready > row.woken:
                 reason = (
                     reason
                     or _blocking_group_limit(queue, row, now_ms)
-                    or _blocking_limit(queue, now_ms)
+                    or limit_of(queue, row, now_ms, is_readable=is_readable)
                 )
         if reason:
             document.code = reason.code
@@ -319,7 +321,50 @@ async def group_documents(
     return documents
 
 
-def _pause_of(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | None:
+def is_on_hold(queue: QueueStats) -> bool:
+    """Return whether a queue is paused, or its shared limit is paused or snoozed. Either is reported on its own."""
+    return queue.paused or (queue.limit_wait is not None and queue.limit_wait.pause is not None)
+
+
+async def may_read_limit(service: ServiceApi, queue: QueueStats) -> bool:
+    """Return whether the client may read the shared limit of a queue."""
+    return queue.uses is not None and await service.allows(READ, queue.uses)
+
+
+def pause_of(
+    queue: QueueStats, group: GroupStats, now_ms: int, *, is_readable: bool
+) -> Reason | None:
+    """Return a ``Reason`` if a group is paused or snoozed, in its queue or in the queue's shared limit."""
+    waits = [wait for wait in (queue.limit_wait, group.limit_wait) if wait and wait.pause]
+    shared = shared_reason(waits[0], now_ms, is_readable=is_readable) if waits else None
+    return _own_pause(queue, group, now_ms) or shared
+
+
+def limit_of(
+    queue: QueueStats, group: GroupStats, now_ms: int, *, is_readable: bool
+) -> Reason | None:
+    """Return a ``Reason`` if a setting of the queue or of its shared limit lets no task of a group start."""
+    wait = queue.limit_wait or group.limit_wait
+    shared = wait and shared_reason(wait, now_ms, is_readable=is_readable)
+    return _blocking_limit(queue, now_ms) or _blocking_group_limit(queue, group, now_ms) or shared
+
+
+def shared_reason(wait: LimitWait, now_ms: int, *, is_readable: bool) -> Reason:
+    """Describe how a shared limit holds tasks back. Leave out its values and reasons unless it ``is_readable``."""
+    subject = f"the shared limit {wait.limit}"
+    if wait.pause is not None:
+        pause = wait.pause if is_readable else wait.pause._replace(reason="")
+        within = "" if pause.group is None else f"{group_text(pause.group)} of "
+        return _pause_reason(pause, now_ms, within + subject)
+    value = f" of {wait.value}" if is_readable else ""
+    whose = "" if wait.group is None else f" for {group_text(wait.group)}"
+    option = f"--{wait.setting.replace('_', '-')} NUMBER{'/s' * wait.setting.startswith('rate')}"
+    do = f"to raise the limit: {settings_command('set', wait.limit, option)}"
+    text = f"{subject} has reached its {wait.setting}{value}{whose}"
+    return Reason(code=wait.setting, text=text, do=do)
+
+
+def _own_pause(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | None:
     """Return a ``Reason`` if the queue or the task group is paused or snoozed. If both are, use the longer pause."""
     if queue.paused:
         do = settings_command("resume", queue.name)
@@ -331,9 +376,11 @@ def _pause_of(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | Non
     return pause and _pause_reason(pause, now_ms)
 
 
-def _pause_reason(pause: Pause, now_ms: int) -> Reason:
+def _pause_reason(pause: Pause, now_ms: int, subject: str = "") -> Reason:
     code: ReasonCode = "snoozed" if pause.is_snooze else "paused"
-    subject = f"the queue {pause.queue}" if pause.group is None else group_text(pause.group)
+    subject = subject or (
+        f"the queue {pause.queue}" if pause.group is None else group_text(pause.group)
+    )
     end = f" for another {format_duration(max(0, pause.until - now_ms))}" if pause.until else ""
     why = f" ({printable(pause.reason)})" if pause.reason else ""
     options = "" if pause.group is None else f"--group {quoted(pause.group)}"
@@ -361,10 +408,12 @@ def _blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
         text += " (workflows that wait count too)" if queue.running and not queue.batch_size else ""
         return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
-        do = f"to raise the limit: {settings_command('set', name, '--rate NUMBER/s')}"
-        next_in = format_duration(queue.next_claim_at - now_ms)
-        text = f"the rate limit of the queue {name} is {queue.rate}, and the next claim is allowed in {next_in}"
-        return Reason(code="rate", text=text, do=do, until=queue.next_claim_at)
+        reason = rate_reason(queue)
+        reason.text += (
+            f", and the next claim is allowed in {format_duration(queue.next_claim_at - now_ms)}"
+        )
+        reason.until = queue.next_claim_at
+        return reason
     if queue.batch_due_at is not None and queue.batch_due_at > now_ms:
         due_in = format_duration(queue.batch_due_at - now_ms)
         text = (
@@ -374,23 +423,20 @@ def _blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
     return None
 
 
+def rate_reason(queue: QueueStats) -> Reason:
+    """Return the reason for tasks that wait for the rate limit of their queue."""
+    do = f"to raise the limit: {settings_command('set', queue.name, '--rate NUMBER/s')}"
+    return Reason(
+        code="rate", text=f"the rate limit of the queue {queue.name} is {queue.rate}", do=do
+    )
+
+
 def settings_command(verb: str, queue: str, options: str = "") -> str:
     """Return the command that changes a queue's settings."""
     return command_line(f"raftq queues {verb}", queue, options=options)
 
 
 def _blocking_group_limit(queue: QueueStats, stats: GroupStats, now_ms: int) -> Reason | None:
-    if (wait := stats.limit_wait) is not None:
-        if wait.pause is not None:
-            reason = _pause_reason(wait.pause, now_ms)
-            text = reason.text.replace(f"the queue {wait.limit}", "that")
-            reason.text = f"it uses the limit {wait.limit}, and {text}"
-            return reason
-        text = (
-            f"the {wait.setting} of the limit {wait.limit}, which {queue.name} shares, is used up"
-        )
-        do = f"to raise it: {settings_command('set', wait.limit, '--' + wait.setting.replace('_', '-'))} …"
-        return Reason(code=wait.setting, text=text, do=do)
     plan = stats.plan or Plan(queue.name, stats.name)
     next_at = stats.next_claim_at
     limit = plan.max_running or queue.max_running_per_group
@@ -420,14 +466,14 @@ async def limit_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> R
     the cause.
     """
     if queue.snoozed_until:
-        return _pause_of(queue, GroupStats(""), now_ms)
-    limits = {"max_running": queue.max_running, "rate": queue.rate}
+        return _own_pause(queue, GroupStats(""), now_ms)
+    limits = {"max_running": queue.max_running, "rate": queue.rate, "shared limit": queue.uses}
     # This loop runs at most once, because the query returns only the queue's largest group.
     for group in await read(service, Groups(queue.name)):
         own = {name: getattr(queue, name) for name in ("max_running_per_group", "rate_per_group")}
         is_tenant = group.name and (group.plan or any(own.values()))
         is_own = _blocking_group_limit(queue, group, now_ms) or not _blocking_limit(queue, now_ms)
-        if group.pause or (is_tenant and is_own):
+        if group.pause or (group.name and group.limit_wait) or (is_tenant and is_own):
             return None
         limits |= {"order": "strict"} if queue.order == "strict" else own
     text = " and ".join(f"its {name} is {value}" for name, value in limits.items() if value)
@@ -455,6 +501,8 @@ async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> 
         if is_plain:
             do = f"start a consumer; {_pause_advice(queue)}"
         return Reason(code="no_worker", text=text, do=pool_advice(queue) if queue.pool else do)
+    if any(worker.has_free_slots and name in worker.queues for worker in workers):
+        return _free_slots_reason(queue)
     do = "start more consumers" if is_plain else "start more workers, or raise their --concurrency"
     if not queue.claimed:
         return Reason(code="busy", text=f"the workers for {name} are busy with other tasks", do=do)
@@ -470,6 +518,18 @@ async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> 
         text = f"{text}, the first for {format_duration(now_ms - since)}"
         do = f"{do}; or see what the first is doing: {command_line('raftq get', oldest_id)}"
     return Reason(code="busy", text=text, do=do)
+
+
+def _free_slots_reason(queue: QueueStats) -> Reason:
+    """Return the reason for a task that only waits for a claim which is on its way.
+
+    A worker has one claim open at a time. If limits let that claim take few tasks, its round trip bounds the rate.
+    """
+    text = f"a worker of {queue.name} has free slots, and its next claim can take a task"
+    do = "more slots would stay unused; if tasks keep waiting, start another worker process"
+    if owner := queue.name if queue.rate or queue.rate_per_group else queue.uses:
+        do += f", or let a claim take more under a rate limit: {settings_command('set', owner, '--burst NUMBER')}"
+    return Reason(code="free_slots", text=text, do=do)
 
 
 async def is_plain_queue(service: ServiceApi, queue: QueueStats) -> bool:

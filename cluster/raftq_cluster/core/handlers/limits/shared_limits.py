@@ -1,16 +1,12 @@
 """Keep shared limits up to date, and check the settings ``shared`` and ``uses``; see ``tables/limits``."""
 
-from typing import Any
-
 from raftq.wire.names import prefix_of, role_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import LimitWait, Pause, Refused
+from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import ADMIN, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.indexes.rate_tokens import group_key
-from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS, Limit
+from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS
 
 
 def settle(state: State) -> None:
@@ -30,21 +26,6 @@ def end_entry(state: State) -> None:
         if (queue := state.queues.get(name)) is not None and queue.limit is not None:
             queue.limit.touch()
     settle(state)
-
-
-def wait_of(state: State, limit: Limit[Queue], group: str) -> LimitWait | None:
-    """Return why a shared limit lets no task of a group start, for diagnostics."""
-    name, row, key = limit.name, limit.row, group_key(limit.name, group)
-    pause = state.pauses.blocking(name, None) or state.pauses.blocking(name, group)
-    if row.paused or pause:
-        return LimitWait(name, "paused", Pause(name, None, False, 0, "") if row.paused else pause)
-    bounds: dict[Any, object] = {
-        "max_running_per_group": limit.group_free_slots(group) <= 0,
-        "rate_per_group": key in state.rate_limits.throttled,
-        "max_running": limit.free_slots() <= 0,
-        "rate": limit.rate and limit.rate.is_bottleneck(limit.empty_at_us(), state.now_ms),
-    }
-    return next((LimitWait(name, code) for code, is_hit in bounds.items() if is_hit), None)
 
 
 def refusal(state: State, operation: op.Configure, before: SettingsRow) -> Refused | None:

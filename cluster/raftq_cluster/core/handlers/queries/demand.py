@@ -10,14 +10,19 @@ becomes due, and restarts whenever a limit holds the task back.
 A rate limit makes only about one second's worth of tasks claimable at a time. That is too few to make an autoscaler add
 workers. So while a queue runs below its rate limit, ``demand_of`` assumes that the limit allows 50% more tasks than are
 running. That overestimates the needed worker slots by at most 50%.
+
+What a shared limit allows is divided among its members with waiting tasks, so that their demands add up to the limit's.
 """
 
+from sys import maxsize
 from typing import Final, TypeAlias
 
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group, GroupedReady, due_ms
-from raftq_cluster.core.tables.indexes.rate_tokens import group_key
+from raftq_cluster.core.tables.claim_order.rates import Rate
+from raftq_cluster.core.tables.indexes.rate_tokens import group_key, rate_of
 from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.shared_limit import Limit
 from raftq_cluster.core.tables.task import Task
 
 MAX_GROUPS: Final = 64  # the maximum number of groups that are examined in one queue
@@ -28,7 +33,7 @@ _Work: TypeAlias = tuple[int, int]
 
 def demand_of(state: State, queue: Queue, now_ms: int, claimable: int) -> int:
     """Return how many worker slots a queue needs: one for each running task and each claimable task."""
-    if claimable and (queue.rate or queue.effective.rate_per_group or queue.plans):
+    if claimable and (queue.rate or queue.effective.rate_per_group or queue.plans or queue.limit):
         claimable, _ = claimable_work(state, queue, now_ms, queue.held // queue.batch_size // 2)
     return queue.held + claimable
 
@@ -59,20 +64,42 @@ def claimable_work(
 
 def _new_work(state: State, queue: Queue, now_ms: int, headroom: int) -> _Work:
     """Return how many tasks are claimable, and since when they have waited. Started workflows do not count."""
-    starts = queue.allowed_starts(now_ms)
+    starts = min(queue.free_slots(), _tokens(queue.rate, queue.empty_at_us, now_ms, headroom))
+    rates = [(queue.rate, queue.empty_at_us)]
+    if queue.limit is not None:
+        starts = min(starts, _share_of(queue.limit, now_ms, headroom))
+        rates.append((queue.limit.rate, queue.limit.empty_at_us()))
     count = queue.eligible_count() - queue.woken()
-    if queue.rate is not None and queue.rate.is_underused(queue.empty_at_us, now_ms):
-        starts = max(starts, min(headroom, queue.free_slots()))
     wait_ms = _batch_wait_ms(queue)
-    if not starts or not count or (wait_ms and (queue.batch_due_ms() or 0) > now_ms):
+    if starts <= 0 or not count or (wait_ms and (queue.batch_due_ms() or 0) > now_ms):
         return 0, now_ms
     if queue.groups is None:
         since = (queue.oldest_ready_at() or 0) + wait_ms
     else:
         count, since = _work_of_groups(state, queue, queue.groups, now_ms, headroom)
-    if queue.rate is not None and queue.rate.is_bottleneck(queue.empty_at_us, now_ms):
-        since = max(since, queue.rate.next_ms(queue.empty_at_us))
+    for rate, empty_at_us in rates:
+        if rate is not None and rate.is_bottleneck(empty_at_us, now_ms):
+            since = max(since, rate.next_ms(empty_at_us))
     return min(count, starts * queue.batch_size), max(since, queue.held_back_at)
+
+
+def _tokens(rate: Rate | None, empty_at_us: int, now_ms: int, headroom: int) -> int:
+    """Return how many tasks a rate lets start: at least ``headroom``, if the rate is not fully used."""
+    if rate is None:
+        return maxsize
+    at_least = headroom if rate.is_underused(empty_at_us, now_ms) else 0
+    return max(at_least, rate.tokens(empty_at_us, now_ms))
+
+
+def _share_of(limit: Limit[Queue], now_ms: int, headroom: int) -> int:
+    """Return a waiting member's share of the starts that a limit allows, rounded up. Turns are too short to count."""
+    if limit.is_paused():
+        return 0
+    waiting = sum([1 for queue in limit.members if queue.eligible_count() and not queue.paused])
+    starts = min(
+        limit.free_slots(), _tokens(limit.rate, limit.empty_at_us(), now_ms, headroom * waiting)
+    )
+    return (starts + waiting - 1) // waiting
 
 
 def _batch_wait_ms(queue: Queue) -> int:
@@ -97,7 +124,7 @@ def _work_of_groups(
     if len(sample) == group_count:
         return count, since
     eligible = queue.eligible_count() - queue.woken()
-    if queue.effective.rate_per_group or queue.plans or queue.batch_per_group:
+    if queue.effective.rate_per_group or queue.plans or queue.batch_per_group or queue.limit:
         most = min(eligible * queue.batch_size, len(groups) - queue.woken())
         return max(1, min(count * group_count // len(sample), most)), since
     if queue.eligible_count() == len(groups):  # no group's limit blocks a ready task
@@ -114,8 +141,13 @@ def _claimable_in(
     if queue.batch_per_group and due_ms(group.ready, ready, size, _batch_wait_ms(queue)) > now_ms:
         return 0
     starts = min(ready, queue.group_free_slots(group.name))
-    if (rate := queue.group_rate(group.name)) is not None:
-        empty_at_us = state.rate_limits.empty_at_us(group_key(queue.name, group.name))
-        at_least = headroom if rate.is_underused(empty_at_us, now_ms) else 0
-        starts = min(starts, max(1, at_least, rate.tokens(empty_at_us, now_ms)))
+    owners = [queue.name]
+    if queue.limit is not None:
+        starts = min(starts, queue.limit.group_free_slots(group.name))
+        owners.append(queue.limit.name)
+    for key in [group_key(owner, group.name) for owner in owners]:
+        tokens = _tokens(
+            rate_of(state.settings, key), state.rate_limits.empty_at_us(key), now_ms, headroom
+        )
+        starts = min(starts, max(1, tokens))
     return min(ready, starts * size)

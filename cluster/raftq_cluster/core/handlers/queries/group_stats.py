@@ -5,7 +5,8 @@ from heapq import nsmallest
 from typing import Final
 
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers.limits import group_rates, shared_limits
+from raftq_cluster.core.handlers.limits import group_rates
+from raftq_cluster.core.handlers.queries.limit_waits import group_wait_of
 from raftq_cluster.core.outcomes import GroupStats
 from raftq_cluster.core.state import State
 
@@ -49,9 +50,8 @@ def _stats(state: State, name: str, group: str) -> GroupStats:
     queue = state.queues.get(name)
     stats = GroupStats(group) if queue is None else queue.group_stats(group)
     next_claim_at = 0 if queue is None else group_rates.next_claim_at(state, queue, group)
-    limit = None if queue is None else queue.limit
     return stats._replace(
-        limit_wait=None if limit is None else shared_limits.wait_of(state, limit, group),
+        limit_wait=None if queue is None else group_wait_of(state, queue, group),
         next_claim_at=next_claim_at,
         pause=state.pauses.blocking(name, group),
         plan=state.settings.plans.of_queue(name).get(group),

@@ -21,6 +21,7 @@ from raftq_cluster.core.handlers.guards.growth import TASK_BYTES
 from raftq_cluster.core.handlers.modify import preview
 from raftq_cluster.core.handlers.queries import group_stats, workflow_list
 from raftq_cluster.core.handlers.queries.demand import MAX_GROUPS, claimable_work, demand_of
+from raftq_cluster.core.handlers.queries.limit_waits import wait_of
 from raftq_cluster.core.handlers.store import fencing
 from raftq_cluster.core.handlers.store.queue_gc import collectable
 from raftq_cluster.core.handlers.store.queue_settings import current_stats
@@ -236,6 +237,8 @@ def _queue_row(state: State, queue: Queue, now_ms: int) -> QueueStats:
         stats = stats._replace(snoozed_until=snooze.until, snooze_reason=snooze.reason)
     if stats.batch_size and (due_ms := queue.batch_due_ms() or 0) > state.now_ms:
         stats = stats._replace(batch_due_at=due_ms)
+    if wait := wait_of(state, queue, now_ms):
+        stats = stats._replace(limit_wait=wait)
     if queue.batch_per_group:
         stats = stats._replace(batch_per_group=True)
     function = state.docs.functions.get(work_queue_of(queue.name))

@@ -7,7 +7,7 @@ from tests.support.state_machine.task_table import TaskTable, change, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.queries import demand, reads
-from raftq_cluster.core.queries import LargestQueues, Queues
+from raftq_cluster.core.queries import Groups, LargestQueues, Queues
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
@@ -130,3 +130,59 @@ def test_listing_yields_sooner_after_queue_with_groups(monkeypatch) -> None:
     table = backlog("xyz")
     table.insert("/b")
     assert table.ask_in_steps(Queues((), (), 9), lambda _step: None)[0] == 1
+
+
+def sharing(**settings: Any) -> TaskTable:
+    """Six tasks of two groups in each of /a/x and /a/y, which share a limit."""
+    table = TaskTable()
+    table.configure("/a/api", shared=True, **settings)
+    for name in ("/a/x", "/a/y"):
+        table.configure(name, uses="/a/api")
+        for group in "gggggh":
+            table.insert(name, group=group)
+    table.pass_ms(MINUTE_MS)
+    return table
+
+
+@pytest.mark.parametrize(
+    ("settings", "slots"),
+    [
+        ({}, 12),
+        ({"paused": True}, 0),
+        ({"max_running": 4}, 4),
+        ({"rate": "9/s", "burst": 2}, 2),
+        ({"max_running_per_group": 1}, 4),
+        ({"rate_per_group": "9/s"}, 4),
+    ],
+)
+def test_demand_respects_shared_limit(settings: Any, slots: int) -> None:
+    total, _ = sharing(**settings).ask(LargestQueues((), (), 2))
+    assert total.demand == slots
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"max_running": 1}, {"rate": "1/h"}, {"max_running_per_group": 1}, {"rate_per_group": "1/h"}],
+)
+def test_queries_name_setting_of_shared_limit_that_is_used_up(settings: Any) -> None:
+    table = sharing(**settings)
+    while table.claim("/a/x", "/a/y"):
+        pass
+    (row,) = table.ask(Queues((), ("/a/y",), 1))
+    (group,) = table.ask(Groups("/a/y", group="g"))
+    wait = row.limit_wait or group.limit_wait
+    assert (row.claimable, {wait.setting: wait.value}) == (
+        0,
+        {it: str(settings[it]) for it in settings},
+    )
+
+
+@pytest.mark.parametrize("scope", ["limit", "limit_group"])
+def test_queries_name_snooze_of_shared_limit(scope: Any) -> None:
+    table = sharing()
+    (task,) = table.claim("/a/x", "/a/y")
+    options = op.ChangeOptions(snooze=scope, snooze_reason="HTTP 429")
+    table.do(modify(changes=[change(task, arrival=op.DELAY, ms=MINUTE_MS, options=options)]))
+    (row,) = table.ask(Queues((), ("/a/y",), 1))
+    (group,) = table.ask(Groups("/a/y", group=task.group))
+    assert (row.limit_wait or group.limit_wait).pause.reason == "HTTP 429"

@@ -1,0 +1,137 @@
+"""Explain why a queue or a shared limit is not faster. The CLI and the dashboard show the answer unchanged.
+
+The answer is the reason why the ready tasks wait (``waiting_reasons``), with one addition. A rate limit holds tasks
+back only between two tokens, so it also counts as the cause while most of it is achieved.
+
+Whoever may read a limit sees its totals. Only the members that the client may read are named.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, Reason
+from raftq.wire.events import RATE_WINDOW_S
+from raftq.wire.names import role_of
+from raftq_cluster.apis.diagnostics import waiting_reasons as reasons
+from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
+from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, QueueStats
+from raftq_cluster.core.permissions import EVERYWHERE, READ
+from raftq_cluster.core.queries import AllSettings, Groups, Time
+from raftq_cluster.core.tables.claim_order.rates import parse_rate
+from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.service.api import ServiceApi
+
+# A rate counts as reached from this share on. With a burst of 1, every delay of a claim is lost time.
+REACHED: Final = 0.8
+
+
+async def find_bottlenecks(service: ServiceApi, request: BottlenecksRequest) -> list[Bottleneck]:
+    """Return up to ``request.limit + 1`` answers, sorted by name. Leave out what the client may not read."""
+    node = service.with_permissions(READ, EVERYWHERE)
+    finder = _Finder(service, await read(node, AllSettings()), await read(node, Time()))
+    prefixes = tuple(request.prefix) or ("",)
+    names = request.exact or [name for name in finder.limits if name.startswith(prefixes)]
+    found = list[Bottleneck]()
+    for name in sorted(set(names)):
+        if len(found) <= request.limit and await service.allows(READ, name):
+            await service.wait_for_slot()
+            found.append(await finder.answer(name))
+    return found
+
+
+class _Finder:
+    """Answers one request of one client."""
+
+    def __init__(self, service: ServiceApi, settings: Sequence[SettingsRow], now_ms: int) -> None:
+        self._service = service
+        self._node = service.with_permissions(READ, EVERYWHERE)
+        self._statistics = self._node.events().statistics()
+        self._now_ms = now_ms
+        self.limits = {row.pattern: row for row in settings if row.shared}
+        self._uses = {row.pattern: row.uses for row in settings if row.uses}
+        self._members = defaultdict[str, list[str]](list)
+        for name, limit in self._uses.items():
+            self._members[limit].append(name)
+
+    async def answer(self, name: str) -> Bottleneck:
+        # Tasks that are put under a limit's own name use that limit too.
+        names = [name, *self._members[name]]
+        queues = await queue_stats(self._node, *names)
+        readable = [it for it in names if await self._service.allows(READ, it)]
+        waiting = [queue for queue in queues if queue.ready]
+        if name in self.limits:
+            reason = await self._of_limit(self.limits[name], waiting, readable)
+        else:
+            reason = await self._of_queue(waiting[0]) if waiting else None
+        reason = reason or _idle_reason(queues)
+        return Bottleneck(
+            name=name,
+            shared=name in self.limits,
+            uses=self._uses.get(name, ""),
+            members=readable[1:],
+            ready=sum(queue.ready for queue in queues),
+            running=sum((queue.batch_size and queue.running) or queue.claimed for queue in queues),
+            started_per_s=self._statistics.started_per_s(names),
+            code=reason.code,
+            text=reason.text,
+            do=reason.do,
+        )
+
+    async def _of_limit(
+        self, limit: SettingsRow, waiting: Sequence[QueueStats], readable: Sequence[str]
+    ) -> Reason | None:
+        """Return what binds the whole limit, or else what holds up its member with the largest backlog."""
+        name = limit.pattern
+        if limit.paused:
+            wait = LimitWait(name, "paused", pause=Pause(name, None, False, 0, ""))
+            return reasons.shared_reason(wait, self._now_ms, is_readable=True)
+        if not waiting:
+            return None
+        if bound := waiting[0].limit_wait or self._reached_rate_of(name):
+            return reasons.shared_reason(bound, self._now_ms, is_readable=True)
+        visible = [queue for queue in waiting if queue.name in readable]
+        if not visible:
+            return Reason(code="hidden", text="its tasks wait in queues that you may not read")
+        return await self._of_queue(max(visible, key=lambda queue: queue.ready))
+
+    async def _of_queue(self, queue: QueueStats) -> Reason:
+        if role_of(queue.name) == "dead_letter":
+            return Reason(code="failed", text="its tasks have failed permanently")
+        service, now_ms = self._service, self._now_ms
+        # A group's limit explains the queue only if it holds back most of the backlog.
+        groups = (
+            await read(service, Groups(queue.name)) if 2 * queue.claimable < queue.ready else []
+        )
+        is_readable = await reasons.may_read_limit(service, queue)
+        group = next(iter(groups), GroupStats(""))
+        if pause := reasons.pause_of(queue, group, now_ms, is_readable=is_readable):
+            return pause
+        workers = await reasons.worker_reason(service, queue, now_ms)
+        if workers.code == "no_worker":  # even if other members use up a shared limit
+            return workers
+        if queue.rate and self._is_reached(queue.rate, [queue.name]):
+            return reasons.rate_reason(queue)
+        queue = queue._replace(limit_wait=queue.limit_wait or self._reached_rate_of(queue.uses))
+        return reasons.limit_of(queue, group, now_ms, is_readable=is_readable) or workers
+
+    def _reached_rate_of(self, name: str | None) -> LimitWait | None:
+        limit = self.limits.get(name or "")
+        if limit and limit.rate and self._is_reached(limit.rate, self._members[limit.pattern]):
+            return LimitWait(limit.pattern, "rate", limit.rate)
+        return None
+
+    def _is_reached(self, rate: str, queues: Sequence[str]) -> bool:
+        allowed_per_s = 1_000_000 / parse_rate(rate).spacing_us
+        started_per_s = self._statistics.started_per_s(queues) or 0
+        # One start would exceed a rate that allows none in most windows.
+        return allowed_per_s * RATE_WINDOW_S >= 1 and started_per_s >= REACHED * allowed_per_s
+
+
+def _idle_reason(queues: Sequence[QueueStats]) -> Reason:
+    delayed = sum(queue.delayed for queue in queues)
+    retrying = sum(queue.retrying for queue in queues)
+    text = "no task is waiting to start" if queues else "it has no tasks"
+    if delayed:
+        text += f"; not due yet: {delayed:,}, of which waiting for a retry: {retrying:,}"
+    return Reason(code="idle", text=text)

@@ -1,0 +1,142 @@
+"""Why a queue or a shared limit is not faster, and what ``raftq get`` and ``raftq check`` say about the same causes."""
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.in_process.services import ask
+from tests.support.state_machine.task_table import change, claim, configure, modify
+
+from raftq_cluster.apis.diagnostics.problems import find_problems
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.access.authorization import AuthorizedService
+from raftq_cluster.service.service import Service
+
+pytestmark = pytest.mark.asyncio
+HOUR_MS = 3_600_000
+
+
+class Node:
+    """A node with 50 tasks of the group acme in each of /m/a and /m/b."""
+
+    def __init__(self) -> None:
+        self.backend = HeldBackend()
+        self.service = Service(self.backend)
+
+    async def poll(self, queue: str, slots: int) -> list[Any]:
+        """Claim as a worker with this many free slots does."""
+        request = claim(queue, claimant="w", limit=slots, lease_ms=HOUR_MS)
+        return list((await self.service.wait_claim(request, 60_000))[1].tasks)
+
+    async def share(self, **settings: Any) -> None:
+        members = [configure(name, uses="/m/api") for name in ("/m/a", "/m/b")]
+        await self.service.run([configure("/m/api", shared=True, **settings), *members])
+
+    async def reason(self, queue: str) -> Any:
+        (row,) = (await self.service.read(Tasks(queue, "", (), 1, True, "ready"))).value
+        return await ask(self.service, "reason", id=row.id)
+
+    def reader_of(self, name: str) -> AuthorizedService:
+        return AuthorizedService(self.service, Principal("team", parse_grants([f"read:{name}"])))
+
+    async def snooze(self, ms: int, scope: str = "limit") -> None:
+        (task,) = await self.poll("/m/a", slots=1)
+        options = op.ChangeOptions(snooze=scope, snooze_reason="HTTP 503")
+        await self.service.run(
+            [modify(claimant="w", changes=[change(task, arrival=op.DELAY, ms=ms, options=options)])]
+        )
+
+    async def problems_after(self, ms: int) -> list[Any]:
+        self.backend.clock_ms += ms
+        return (await find_problems(self.service))[1]
+
+
+@pytest_asyncio.fixture
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_CACHE_S", -1)
+    node = Node()
+    await node.service.start()
+    inserts = [op.Insert(f"/m/{q}", f"{q}{n}", group="acme") for q in "ab" for n in range(50)]
+    await node.service.run([modify(inserts=inserts)])
+    yield node
+    await node.service.stop()
+
+
+async def test_reason_does_not_advise_more_slots_to_worker_between_two_claims(node: Node) -> None:
+    await node.service.run([configure("/m/a", rate="20/s", burst=1)])
+    assert len(await node.poll("/m/a", slots=32)) == 1
+    node.backend.clock_ms += 200  # the next token is due, and the next claim is on its way
+    reason = await node.reason("/m/a")
+    assert "--concurrency" not in reason.do
+    assert "more consumers" not in reason.do
+    assert (reason.code, "--burst" in reason.do) == ("free_slots", True)
+
+
+async def test_reason_advises_more_slots_to_worker_whose_claim_was_filled(node: Node) -> None:
+    await node.poll("/m/a", slots=32)
+    assert (await node.reason("/m/a")).do == "start more consumers"
+
+
+@pytest.mark.parametrize(
+    ("settings", "end"),
+    [
+        ({"max_running": 1}, "has reached its max_running of 1"),
+        ({"rate": "1/h"}, "has reached its rate of 1/h"),
+        (
+            {"max_running_per_group": 1},
+            "has reached its max_running_per_group of 1 for the group acme",
+        ),
+        ({"rate_per_group": "1/h"}, "has reached its rate_per_group of 1/h for the group acme"),
+    ],
+)
+async def test_reason_names_setting_of_shared_limit_and_check_is_quiet(
+    node: Node, settings: Any, end: str
+) -> None:
+    await node.share(**settings)
+    await node.poll("/m/a", slots=9)
+    reason = await node.reason("/m/b")
+    assert (reason.code, reason.text) == (*settings, f"the shared limit /m/api {end}")
+    assert "/m/b" not in [problem.queue for problem in await node.problems_after(2 * LATE_MS)]
+
+
+async def test_reason_hides_snooze_reason_from_token_that_may_not_read_the_limit(
+    node: Node,
+) -> None:
+    await node.share()
+    await node.snooze(60_000, "limit_group")
+    text = "the group acme of the shared limit /m/api is snoozed for another 1m00s"
+    assert (await node.reason("/m/b")).text == f"{text} (HTTP 503)"
+    assert (await ask(node.reader_of("/m/b"), "reason", id="b0")).text == text
+
+
+async def test_problems_report_pause_once_for_the_limit(node: Node) -> None:
+    await node.share(paused=True)
+    assert await node.problems_after(LATE_MS - 2_000) == []
+    (problem,) = await node.problems_after(LATE_MS)
+    assert (problem.kind, problem.queue, problem.tasks) == ("queue_paused", "/m/api", 100)
+    assert problem.do == "raftq queues resume /m/api"
+
+
+async def test_problems_report_long_snooze_once_for_the_limit(node: Node) -> None:
+    await node.share()
+    await node.snooze(HOUR_MS)
+    (problem,) = await node.problems_after(2 * LATE_MS)
+    assert (problem.kind, problem.queue) == ("no_progress", "/m/api")
+    assert problem.why.endswith("(HTTP 503).")
+
+
+async def test_problems_report_hung_tasks_once_for_the_limit(node: Node) -> None:
+    await node.share(max_running=1)
+    (task,) = await node.poll("/m/a", slots=9)
+    assert await node.problems_after(30_000) == []
+    (problem,) = await node.problems_after(2 * LATE_MS)
+    assert (problem.kind, problem.queue, task.id in problem.why) == (
+        "workers_stalled",
+        "/m/api",
+        True,
+    )
