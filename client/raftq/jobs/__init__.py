@@ -7,6 +7,7 @@ from raftq.jobs.batch import PartialEnqueueError
 from raftq.jobs.current import CurrentJob, current_job, current_jobs
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
+from raftq.jobs.limits.limit import Limit
 from raftq.jobs.waiting import as_completed
 from raftq.wire.schedules import Schedule
 
@@ -14,6 +15,7 @@ __all__ = [
     "CurrentJob",
     "Job",
     "JobFunction",
+    "Limit",
     "PartialEnqueueError",
     "Schedule",
     "Status",

@@ -1,4 +1,4 @@
-"""The options of ``@app.job``, and their validation."""
+"""The options of ``@app.job`` and ``app.limit``, and their validation."""
 
 import re
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
@@ -6,10 +6,12 @@ from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Any, Final, Literal, TypedDict, get_args
 
+from raftq.jobs.limits.limit import Limit, LimitOptions, LimitSpec, limit_spec
+from raftq.jobs.limits.outages import OutageDetector
 from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
-from raftq.wire.names import POOL_PATTERN
+from raftq.wire.names import POOL_PATTERN, prefix_of
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.wire.schedules import Schedule
 from raftq.worker.calls.handlers import refuse_async
@@ -30,9 +32,11 @@ _LIMITS: Final = (
     "batch_size",
     "batch_wait_ms",
     "batch_per_group",
+    "uses",
 )
 # Job functions and workers belong to this pool unless they specify another.
 DEFAULT_POOL: Final = "default"
+PAUSE_FOR: Final = "5s"
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -55,6 +59,7 @@ class _ClaimOptions(TypedDict, total=False):
     rate_per_group: str | None
     burst: int | None
     order: Order | None
+    uses: Limit | None
 
 
 class _ScheduleOptions(TypedDict, total=False):
@@ -96,6 +101,7 @@ class JobConfig:
     rate_per_group: str | None = None
     burst: int | None = None
     order: Order | None = None
+    limit: Limit | None = None  # the option ``uses``
     # The three ``batch_*`` fields are set only for a function with ``@app.batch_job``.
     batch_size: int | None = None
     batch_wait_ms: int | None = None
@@ -115,6 +121,11 @@ class JobConfig:
             if not callable(self.retry_if):
                 raise TypeError(f"retry_if= is a function of the exception, not {self.retry_if!r}")
             refuse_async(self.retry_if, "retry_if=")
+
+    @property
+    def uses(self) -> str | None:
+        """The name of the shared limit."""
+        return None if self.limit is None else self.limit.path
 
     def limits(self) -> dict[str, Any]:
         """Return the limits, the order and the batch settings that are set, as queue settings."""
@@ -186,6 +197,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         rate_per_group=options.get("rate_per_group"),
         burst=options.get("burst"),
         order=options.get("order"),
+        limit=_limit_in(queue, options.get("uses")),
         pool=options.get("pool", DEFAULT_POOL),
         schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
         is_external=options.get("external", False),
@@ -212,6 +224,9 @@ def batch_config_of(
     )
     refuse_options(options.keys() & {"external"}, "a batch job", "write @app.job(external=True)")
     config = config_of(queue, options)
+    if config.limit is not None and limit_spec(config.limit).outages is not None:
+        advice = 'use a limit without it, and raise raftq.Snooze(…, scope="limit") in an outage'
+        refuse_options(["pause_on"], "a batch job", advice)
     if type(size) is not int or not 1 <= size <= MAX_BATCH_SIZE:
         raise ValueError(f"{queue}: size= is an integer from 1 to {MAX_BATCH_SIZE:,}")
     if duration_ms(wait) > MAX_HISTORY_MS:
@@ -227,6 +242,32 @@ def batch_config_of(
     return replace(
         config, batch_size=size, batch_wait_ms=duration_ms(wait), batch_per_group=bool(per_group)
     )
+
+
+def limit_of(path: str, options: LimitOptions) -> Limit:
+    """Convert the options of ``app.limit`` to a ``Limit``. Raise ValueError or TypeError if an option is invalid."""
+    bounds: Any = {name: value for name, value in options.items() if name in _LIMITS}
+    settings = {"shared": True} | config_of(path, bounds).limits()
+    pause_on = exceptions_of(options.get("pause_on", ()), "pause_on")
+    pause_s = duration_s(options.get("pause_for", PAUSE_FOR))
+    if not pause_on:
+        refuse_options(options.keys() & {"pause_for"}, path, "it has no pause_on=")
+    if not 0 < pause_s * 1_000 <= DAY_MS:
+        raise ValueError(f"{path}: pause_for= is longer than 0, and at most a day")
+    outages = OutageDetector(pause_on, pause_s) if pause_on else None
+    return Limit(path, LimitSpec(settings=settings, outages=outages))
+
+
+def _limit_in(queue: str, uses: object) -> Limit | None:
+    """Check the option ``uses`` of a queue's function."""
+    if not isinstance(uses, Limit | None):
+        raise TypeError(f"{queue}: uses= takes one limit, as app.limit(…) returns it, not {uses!r}")
+    if uses is not None and prefix_of(uses.path) != prefix_of(queue):
+        raise ValueError(
+            f"{queue} cannot use {uses.path}, because their paths begin with different segments:"
+            " give both apps one prefix, or split the limit"
+        )
+    return uses
 
 
 def _check_limits(queue: str, config: JobConfig) -> None:
@@ -255,11 +296,11 @@ def _history_ms_of(history: Duration | Literal[False] | None) -> int | None:
     return ms
 
 
-def exceptions_of(retry_on: object) -> tuple[type[Exception], ...]:
-    """Return the option ``retry_on``, which is one exception class or several, as a tuple."""
-    kinds = tuple(retry_on) if isinstance(retry_on, Collection) else (retry_on,)
+def exceptions_of(given: object, option: str = "retry_on") -> tuple[type[Exception], ...]:
+    """Return an option that is one exception class or several as a tuple."""
+    kinds = tuple(given) if isinstance(given, Collection) else (given,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise TypeError(f"retry_on= is an exception class, or several in a tuple, not {retry_on!r}")
+        raise TypeError(f"{option}= is an exception class, or several in a tuple, not {given!r}")
     return kinds
 
 

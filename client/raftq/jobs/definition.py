@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypedDict
 from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
 from raftq.jobs.config import JobConfig
+from raftq.jobs.limits.limit import Limit
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert, Task
 
@@ -62,6 +63,7 @@ class AppState:
         self.middlewares: list[Callable[[Any], Any]] = []
         # The resources that workers open at startup, as tuples of (worker pool, resource name, resource).
         self.pool_resources: list[tuple[str, str, Any]] = []
+        self.limits: dict[str, Limit] = {}  # by path
         self.header_hooks: list[HeaderHook] = []
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""

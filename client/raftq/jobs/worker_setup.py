@@ -31,6 +31,7 @@ from raftq.jobs.definition import (
 )
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
+from raftq.jobs.limits.limit import Limit, limit_spec
 from raftq.jobs.resources import open_resource
 from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.transport.backoff import Backoff
@@ -88,7 +89,7 @@ def worker_of(
     worker = Worker(client, *queues, **options)
     control = control_of(worker)
     control.release = next(filter(None, [app_state(app).release for app in apps]), "")
-    deploy_sync = DeploySync(served)
+    deploy_sync = DeploySync(served, _limits_of(apps, served, is_partial=only is not None))
     running_pools = {spec_of(function).config.pool for _, function in runnable}
 
     async def load_and_store(client: AsyncClient) -> None:
@@ -106,7 +107,7 @@ def worker_of(
         if spec_of(function).is_workflow:
             cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
         else:
-            handler = job_handler(function, app_state(app).middlewares)
+            handler = job_handler(function, _middlewares_of(app, function))
             handle_jobs(worker, function, handler, spec_of(function).config.backoff)
     return worker
 
@@ -135,6 +136,31 @@ def _select(
         if function.queue in selected and spec_of(function).config.pool in pools
     ]
     return runnable, served
+
+
+def _limits_of(
+    apps: Sequence[WorkerApp], served: Mapping[str, JobDefinition], *, is_partial: bool
+) -> list[Limit]:
+    """Return the shared limits that a worker stores: those that its functions use, and without ``only`` all others."""
+    used = [limit for function in served.values() if (limit := spec_of(function).config.limit)]
+    declared = [] if is_partial else [it for app in apps for it in app_state(app).limits.values()]
+    limits: dict[str, Limit] = {}
+    for limit in (*used, *declared):
+        if limits.setdefault(limit.path, limit) is not limit:
+            raise ValueError(f"there are two limits {limit.path}: declare it once, and import it")
+        if any(limit.path in app.functions for app in apps):
+            raise ValueError(
+                f"there are a job and a limit {limit.path}: give one of them another name="
+            )
+    return list(limits.values())
+
+
+def _middlewares_of(app: WorkerApp, function: JobDefinition) -> Sequence[Middleware]:
+    """Return a function's middlewares. That of ``pause_on`` is the innermost, so the others see the real outcome."""
+    middlewares = app_state(app).middlewares
+    limit = spec_of(function).config.limit
+    outages = None if limit is None else limit_spec(limit).outages
+    return middlewares if outages is None else [*middlewares, outages.watch]
 
 
 def _check_options(names: set[str]) -> None:

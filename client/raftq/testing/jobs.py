@@ -11,7 +11,8 @@ from typing import Final, Self
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
-from raftq.jobs.definition import IN_MEMORY_BLOCKS, InMemory, app_state
+from raftq.jobs.definition import IN_MEMORY_BLOCKS, InMemory, app_state, spec_of
+from raftq.jobs.limits.limit import limit_spec
 from raftq.jobs.scheduling.in_code import declare_schedules
 from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
@@ -77,6 +78,10 @@ class InMemoryApp:
 
     @contextmanager
     def _attached(self, app: WorkerApp) -> Iterator[None]:
+        for function in app.functions.values():
+            limit = spec_of(function).config.limit
+            if limit is not None and (outages := limit_spec(limit).outages) is not None:
+                outages.reset()
         state = app_state(app)
         previous, state.in_memory = state.in_memory, self._in_memory
         try:

@@ -245,13 +245,13 @@ class BatchCall:
 def _for_several_groups(error: BaseException) -> BaseException:
     """Return the outcome for the tasks of a call that spans several groups and has raised ``error``.
 
-    A ``Snooze`` is allowed only with ``scope="queue"``. With any other scope it becomes a MisuseError, because it does
+    A ``Snooze`` is allowed only with the scope ``queue`` or ``limit``. Any other becomes a MisuseError, because it does
     not say which of the groups should wait. All other errors are returned unchanged.
     """
     snooze = only_error(error)
-    if not isinstance(snooze, Snooze) or snooze.scope == "queue":
+    if not isinstance(snooze, Snooze) or snooze.scope in ("queue", "limit"):
         return error
     return MisuseError(
-        'a call with several groups can raise Snooze only with scope="queue":'
+        'a call with several groups can raise Snooze only with scope="queue" or "limit":'
         " return it in the position of an item, or use per_group=True"
     )

@@ -4,12 +4,13 @@ The subclasses of ``Reject`` and ``Snooze`` are internal: only jobs and workflow
 of these exceptions inside an exception group.
 """
 
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias, get_args
 
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
 
-_SCOPES: Final = ("job", "group", "queue")  # the scopes of a snooze, narrowest first
+_Scope: TypeAlias = Literal["job", "group", "limit_group", "queue", "limit"]  # narrowest first
+_SCOPES: Final = get_args(_Scope)
 
 
 class RetryError(Exception):
@@ -72,13 +73,16 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     With ``scope="group"``, all jobs of the same group in this queue wait too. They wait at most a day, and an operator
     can resume them earlier. ``scope="queue"`` holds back the whole queue. ``reason`` tells operators why; 200 bytes of
     it are kept. In a workflow's step, ``Snooze`` delays only that step, whatever the ``scope``.
+
+    ``"limit"`` and ``"limit_group"`` are like ``"queue"`` and ``"group"``, but for all queues that share the job's
+    limit, if it has one; see :meth:`raftq.App.limit`.
     """
 
-    def __init__(
-        self, delay: Duration, *, reason: str = "", scope: Literal["job", "group", "queue"] = "job"
-    ) -> None:
+    def __init__(self, delay: Duration, *, reason: str = "", scope: _Scope = "job") -> None:
         if scope not in _SCOPES:
-            raise ValueError(f'scope= is "job", "group" or "queue", not {scope!r}')
+            raise ValueError(
+                f'scope= is "job", "group", "queue", "limit_group" or "limit", not {scope!r}'
+            )
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
         self.reason = reason

@@ -348,6 +348,8 @@ class Attempt:
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
             if command.prepare_undo is None:
+                if command.undo is not None:
+                    error.add_note("its undo has not run, because that job needs a stored result")
                 return self._failed(error)
             problem = await self._undo_now(command.prepare_undo, result)
             error.add_note(problem or "its undo has run")

@@ -8,6 +8,7 @@ from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, JobNotFound, PermissionDenied
 from raftq.client.sync_client import bridge_of
+from raftq.jobs.scheduling.declarations import declaration_of
 from raftq.jobs.scheduling.deploy_sync import write_settings
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings
@@ -54,14 +55,18 @@ def test_write_settings_without_permission_suggests_command() -> None:
     with pytest.raises(
         PermissionDenied, match="queues set /limited/ship --max-running 2 --rate 20/m"
     ):
-        bridge_of(client).run(lambda client: write_settings(client, {limited: {}}, set()))
+        bridge_of(client).run(
+            lambda client: write_settings(client, {declaration_of(limited): {}}, set())
+        )
 
 
 def test_write_settings_keeps_queue_only_limit_and_logs_removal_command(caplog) -> None:
     left = Settings(pattern="/left/ship", order="fifo", max_running=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
-    bridge_of(client).run(lambda client: write_settings(client, {function: {}}, set()))
+    bridge_of(client).run(
+        lambda client: write_settings(client, {declaration_of(function): {}}, set())
+    )
     assert client.calls[-1] == (
         "configure",
         ("/left/ship",),
@@ -72,7 +77,7 @@ def test_write_settings_keeps_queue_only_limit_and_logs_removal_command(caplog) 
 
 def test_write_settings_without_limits_needs_no_read_permission() -> None:
     client = RecordingClient(settings=PermissionDenied("no"))
-    bridge_of(client).run(lambda client: write_settings(client, {ship: {}}, set()))
+    bridge_of(client).run(lambda client: write_settings(client, {declaration_of(ship): {}}, set()))
 
 
 @pytest.mark.asyncio

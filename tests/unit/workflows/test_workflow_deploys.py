@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import raftq
-from raftq.jobs.scheduling import deploy_sync
+from raftq.jobs.scheduling import declarations
 from raftq.testing.clock import settle
 from raftq.workflows.execution.runner import MAX_CRASHES
 
@@ -32,7 +32,7 @@ def test_code_without_limit_starts_workflows_that_wait_for_a_slot(app, jobs):
 
 def test_limit_of_workflow_is_part_of_its_code_version(app):
     versions = [deploy(app, wait_for_approval, max_running=limit) for limit in (2, 50)]
-    assert len(set(map(deploy_sync.digest_of, versions))) == 2
+    assert len(set(map(declarations.digest_of, versions))) == 2
 
 
 def test_old_code_does_not_run_step_that_a_patch_has_skipped(app, jobs, log):
