@@ -55,12 +55,13 @@ export class RetryError extends Error {
 }
 
 /**
- * Runs the job again after `delayMs`, without a failure. `scope` also holds back its group or queue, for up to a day.
+ * Runs the job again after `delayMs`, without a failure. `scope` also holds back other jobs, for up to a day: those of
+ * its `group` or `queue`, all that use its shared `limit`, or with `limit_group` only those of them in its group.
  */
 export class Snooze extends Error {
   override name = "Snooze";
   readonly delayMs: number;
-  readonly scope: "job" | "group" | "queue";
+  readonly scope: "job" | "group" | "queue" | "limit_group" | "limit";
 
   constructor(delayMs: number, options: { scope?: Snooze["scope"]; reason?: string } = {}) {
     super(options.reason);

@@ -2,7 +2,7 @@
 
 export const CALL = ["idempotencyKey", "timeoutMs", "signal"] as const;
 const RUN = ["priority", "group", "headers", "keepMs", "expiresMs"] as const;
-export const INSERT = ["key", "ifKeyExists", "delayMs", "at", "after", "afterNeeds", ...RUN] as const;
+export const INSERT = ["key", "ifKeyExists", "delayMs", "maxDelayMs", "at", "after", "afterNeeds", ...RUN] as const;
 export const SIGNAL = ["signalId", "by", ...CALL] as const;
 export const SCHEDULE = ["timezone", "start", "end", "jitterMs", "overlap", ...RUN, ...CALL] as const;
 export const WORK = [

@@ -54,6 +54,8 @@ export interface EnqueueOptions extends RunOptions {
   key?: Key | undefined;
   ifKeyExists?: wire.Insert["if_key_exists"];
   delayMs?: number | undefined;
+  /** Bounds a debounce with `ifKeyExists: "replace"` and `delayMs`: the job is due this long after the first call. */
+  maxDelayMs?: number | undefined;
   at?: Date | number | undefined;
   /**
    * The ids of jobs that must succeed first, or with `afterNeeds: "end"` only end.

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { test } from "node:test";
 import { Client, RaftqError, Reject, RetryError, Snooze } from "../src/index.ts";
-import { kept, newQueue, patient, startWorker, urlOf } from "./support.ts";
+import { kept, newQueue, patient, startWorker, until, urlOf } from "./support.ts";
 
 export function producerTests(port: number): void {
   const client = new Client(urlOf(port), patient);
@@ -38,6 +38,28 @@ export function producerTests(port: number): void {
     const hash = createHash("sha256").update(key).digest("hex");
     assert.equal((await taskOf(first)).key, `${"é".repeat(92)} sha256:${hash}`);
     assert.ok((await client.enqueue(queue, {}, { key, ifKeyExists: "replace" })).isNew);
+  });
+
+  for (const method of ["enqueue", "start"] as const) {
+    test(`maxDelayMs bounds a debounce of ${method}`, async () => {
+      const queue = newQueue();
+      const options = { key: "k", ifKeyExists: "replace", delayMs: 600_000, maxDelayMs: 600_000 } as const;
+      const first = await taskOf(await client[method](queue, {}, options));
+      await until(async () => (await client.request("GET", "/v1/time", {})).now > first.created!);
+      assert.equal((await taskOf(await client[method](queue, {}, options))).at, first.at);
+    });
+  }
+
+  test("enqueue on a topic gives each subscriber a job with the message's headers", async () => {
+    const [topic, queues] = ["/test/raftq-topics/paid", [newQueue(), newQueue()]];
+    const copies: unknown[] = [];
+    for (const queue of queues) {
+      await client.request("POST", "/v1/subscriptions", { topic, queue });
+      startWorker(client, queue, (args, { headers }) => void copies.push([queue, args, headers]));
+    }
+    await client.enqueue(topic, { order: 7 }, { headers: { order: "7" } });
+    await until(() => copies.length >= queues.length);
+    assert.deepEqual(new Set(copies), new Set(queues.map((queue) => [queue, { order: 7 }, { order: "7" }])));
   });
 
   test("request finds and cancels a job by its long key", async () => {

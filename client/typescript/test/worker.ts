@@ -131,6 +131,42 @@ export function workerTests(port: number): void {
     assert.ok(!(await taskOf(held)).claims);
   });
 
+  async function sharingLimit(settings: { max_running?: number }): Promise<[string, string]> {
+    const [limit, first, second] = [newQueue(), newQueue(), newQueue()];
+    await client.request("PUT", "/v1/settings", { pattern: limit, shared: true, ...settings });
+    for (const pattern of [first, second]) await client.request("PUT", "/v1/settings", { pattern, uses: limit });
+    return [first, second];
+  }
+
+  test("a shared limit binds the workers of all its functions", async () => {
+    const [first, second] = await sharingLimit({ max_running: 1 });
+    const finish = Promise.withResolvers<void>();
+    startWorker(client, first, () => finish.promise);
+    await reaches(await client.enqueue(first, {}), "running");
+    startWorker(client, second, () => "done");
+    const held = await client.enqueue(second, {}, kept);
+    assert.deepEqual(await client.claim({ queues: [second] }), { tasks: [] });
+    assert.ok(!(await taskOf(held)).claims);
+    finish.resolve();
+    assert.equal(await held.result(), "done");
+  });
+
+  for (const scope of ["limit", "limit_group"] as const) {
+    test(`Snooze with the scope ${scope} holds back another function`, async () => {
+      const [first, second] = await sharingLimit({ max_running: 9 });
+      const job = await client.enqueue(first, {}, { group: "acme" });
+      startWorker(client, first, () => Promise.reject(new Snooze(600_000, { scope })));
+      await until(async () => (await taskOf(job)).version >= 2);
+      for (const group of ["acme", "other"]) await client.enqueue(second, {}, { group });
+      const claim = { queues: [second], claimant: "test", limit: 2, wait_ms: scope === "limit" ? 0 : 60_000 };
+      const { tasks } = await client.request("POST", "/v1/claim", claim);
+      assert.deepEqual(
+        tasks.map((task) => task.group),
+        scope === "limit" ? [] : ["other"],
+      );
+    });
+  }
+
   for (const isStopping of [false, true]) {
     test(`a snooze of zero ${isStopping ? "keeps its place while the worker stops" : "goes to the back"}`, async () => {
       const queue = newQueue();

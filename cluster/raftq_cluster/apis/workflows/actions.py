@@ -270,6 +270,7 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest) -> Operati
     insert = _insert_of(document, document.workflow, document.key)
     insert.if_key_exists = document.if_key_exists
     insert.at = document.at
+    insert.max_delay_ms = document.max_delay_ms
     insert.after = document.after
     insert.after_needs = document.after_needs
     modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
