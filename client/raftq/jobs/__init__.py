@@ -8,6 +8,7 @@ from raftq.jobs.current import CurrentJob, current_job, current_jobs
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
 from raftq.jobs.limits.limit import Limit
+from raftq.jobs.topics.topic import Topic
 from raftq.jobs.waiting import as_completed
 from raftq.wire.schedules import Schedule
 
@@ -19,6 +20,7 @@ __all__ = [
     "PartialEnqueueError",
     "Schedule",
     "Status",
+    "Topic",
     "as_completed",
     "current_job",
     "current_jobs",

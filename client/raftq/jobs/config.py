@@ -4,14 +4,14 @@ import re
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import tzinfo
-from typing import Any, Final, Literal, TypedDict, get_args
+from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 
 from raftq.jobs.limits.limit import Limit, LimitOptions, LimitSpec, limit_spec
 from raftq.jobs.limits.outages import OutageDetector
 from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
-from raftq.wire.names import POOL_PATTERN, prefix_of
+from raftq.wire.names import POOL_PATTERN, TOPICS, is_topic, prefix_of
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.wire.schedules import Schedule
 from raftq.worker.calls.handlers import refuse_async
@@ -62,18 +62,25 @@ class _ClaimOptions(TypedDict, total=False):
     uses: Limit | None
 
 
-class _ScheduleOptions(TypedDict, total=False):
+class _Topic(Protocol):
+    queue: str
+
+    def publish(self, /, *args: Any, **kwargs: Any) -> object: ...
+
+
+class _TriggerOptions(TypedDict, total=False):
+    on: _Topic | str | Sequence[_Topic | str] | None
     schedule: Duration | Schedule
     timezone: str | tzinfo
 
 
-class WorkflowOptions(_CommonOptions, _ScheduleOptions, total=False):
+class WorkflowOptions(_CommonOptions, _TriggerOptions, total=False):
     """The options that ``@app.workflow`` shares with ``@app.job``. :meth:`raftq.App.job` describes them."""
 
     order: Literal["random", "fifo", "priority"] | None
 
 
-class JobOptions(_CommonOptions, _ScheduleOptions, _ClaimOptions, total=False):
+class JobOptions(_CommonOptions, _TriggerOptions, _ClaimOptions, total=False):
     """The options of ``@app.job``."""
 
     external: bool
@@ -108,6 +115,7 @@ class JobConfig:
     batch_per_group: bool | None = None
     pool: str = DEFAULT_POOL
     schedule: Schedule | None
+    topics: tuple[str, ...] = ()  # the names in the option ``on``, sorted
     is_external: bool = False  # workers do not run the job; a person or another program finishes it
 
     def __post_init__(self) -> None:
@@ -200,6 +208,7 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         limit=_limit_in(queue, options.get("uses")),
         pool=options.get("pool", DEFAULT_POOL),
         schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
+        topics=_topic_names(queue, options.get("on")),
         is_external=options.get("external", False),
     )
     _check_limits(queue, config)
@@ -222,6 +231,7 @@ def batch_config_of(
     refuse_options(
         options.keys() & {"schedule", "timezone"}, "a batch job", "a schedule has no item"
     )
+    refuse_options(options.keys() & {"on"}, "a batch job", "subscribe a job that enqueues the item")
     refuse_options(options.keys() & {"external"}, "a batch job", "write @app.job(external=True)")
     config = config_of(queue, options)
     if config.limit is not None and limit_spec(config.limit).outages is not None:
@@ -302,6 +312,23 @@ def exceptions_of(given: object, option: str = "retry_on") -> tuple[type[Excepti
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise TypeError(f"{option}= is an exception class, or several in a tuple, not {given!r}")
     return kinds
+
+
+def listed_topics(on: object) -> Sequence[object]:
+    """Return the option ``on``, which is one topic or several, as a sequence."""
+    return () if on is None else on if isinstance(on, list | tuple) else [on]
+
+
+def _topic_names(queue: str, on: object) -> tuple[str, ...]:
+    names = set()
+    for topic in listed_topics(on):
+        name = getattr(topic, "queue", topic)
+        if not (isinstance(name, str) and is_topic(name)):
+            raise ValueError(
+                f'{queue}: on= takes an @app.topic or its name "/APP/{TOPICS}/NAME", not {topic!r}'
+            )
+        names.add(name)
+    return tuple(sorted(names))
 
 
 def _schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedule | None:

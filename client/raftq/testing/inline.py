@@ -1,7 +1,7 @@
 """``app.inline()``: an :class:`InMemoryApp` that runs a worker after each call that can make a job ready.
 
 The worker is a real one, so jobs are retried and dead-lettered as in production, but without backoff. The clock stands
-still, and schedules and limits are not stored. So each batch has one job.
+still, and schedules and limits are not stored. So each batch has one job, and ``pause_on`` has no effect.
 
 After a blocking call, the worker's event loop runs in a background thread, and the caller's thread executes the ``def``
 jobs. They then see the test's thread-local state, such as a database transaction.
@@ -19,6 +19,7 @@ from typing import Any, Final, Self, TypeAlias
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
+from raftq.errors import MisuseError
 from raftq.jobs.definition import app_state, spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.worker_setup import WorkerApp, handle_jobs, job_handler, runnable_functions
@@ -158,7 +159,10 @@ class InlineJobs(InMemoryApp):
     def _handler(
         self, app: WorkerApp, function: JobFunction[..., Any], calls: _Calls | None
     ) -> Handler:
-        handler = job_handler(function, app_state(app).middlewares)
+        if spec_of(function).is_workflow:  # it has subscribed to a topic
+            handler: Any = _refuse_workflow
+        else:
+            handler = job_handler(function, app_state(app).middlewares)
 
         async def run_async(task: Task, context: Context | BatchCall) -> Any:
             with self._recording_error(task):
@@ -207,6 +211,12 @@ class InlineJobs(InMemoryApp):
             reason.scope = "job"  # the clock stands still, so other jobs would never run
         elif not isinstance(reason, FunctionStopped | asyncio.CancelledError):
             self._errors[task.id] = error
+
+
+async def _refuse_workflow(task: Task, _context: Context) -> None:
+    raise MisuseError(
+        f"app.inline() cannot run the workflow {task.queue}: use raftq.testing.InMemoryApp"
+    )
 
 
 async def _running_loop(_client: AsyncClient) -> asyncio.AbstractEventLoop:

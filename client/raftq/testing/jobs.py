@@ -6,14 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context
 from datetime import datetime
+from functools import partial
 from math import inf
 from typing import Final, Self
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError
 from raftq.jobs.definition import IN_MEMORY_BLOCKS, InMemory, app_state, spec_of
 from raftq.jobs.limits.limit import limit_spec
 from raftq.jobs.scheduling.in_code import declare_schedules
+from raftq.jobs.scheduling.subscriptions import declare_subscriptions
 from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue, node_of
@@ -82,6 +85,11 @@ class InMemoryApp:
             limit = spec_of(function).config.limit
             if limit is not None and (outages := limit_spec(limit).outages) is not None:
                 outages.reset()
+        # Subscribe now, as if the app's workers had run before the test.
+        if subscribers := [it for it in app.functions.values() if spec_of(it).config.topics]:
+            bridge_of(self._in_memory.client).run(
+                partial(declare_subscriptions, functions=subscribers)
+            )
         state = app_state(app)
         previous, state.in_memory = state.in_memory, self._in_memory
         try:

@@ -59,7 +59,7 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the cluster stores about a function, in a doc whose key is the function's name.
 
-    Only workers use ``versions`` and ``stored``. Nodes ignore these two fields.
+    Only workers use ``versions``, ``stored`` and ``has_subscribed``. Nodes ignore these fields.
     """
 
     kind: str = "job"
@@ -74,6 +74,8 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     versions: CodeVersions | None = None
     stored: dict[str, Any] = {}
     """The queue settings that a worker has last written. If the queue has another value, an operator has changed it."""
+    has_subscribed: bool = False
+    """Whether any version of the code had ``on=``. Otherwise workers need not look for its subscriptions."""
 
 
 NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
@@ -114,7 +116,10 @@ class Declaration:
             for name, value in old.stored.items()
             if in_code.get(name) == value or self.removes(name)
         }
-        return replace(self.record, versions=old.versions, stored=stored)
+        has_subscribed = old.has_subscribed or self.record.has_subscribed
+        return replace(
+            self.record, versions=old.versions, stored=stored, has_subscribed=has_subscribed
+        )
 
 
 def declaration_of(function: JobDefinition) -> Declaration:
@@ -152,24 +157,20 @@ def record_of(function: JobDefinition) -> FunctionRecord:
         pool=config.pool,
         timeout_ms=round(1_000 * (config.timeout_s or 0)),
         external=config.is_external,
+        has_subscribed=bool(config.topics),
     )
 
 
 def digest_of(function: JobDefinition) -> str:
-    """Return a digest of the record, the schedule and the limits that the code sets for a function."""
+    """Return a digest of the record, the schedule, the limits and the topics that the code sets for a function."""
     limits = spec_of(function).config.limits()
     schedule = schedule_in_code(function)
     record = record_of(function)
     if not limits and schedule is None and record == FunctionRecord(external=record.external):
         return _EMPTY_DIGEST
-    return _digest(limits, schedule, record)
+    return _digest(limits, schedule, record, *spec_of(function).config.topics)
 
 
 def _digest(*parts: object) -> str:
     text = msgspec.json.encode(parts, order="sorted")
     return blake2b(text, digest_size=_DIGEST_BYTES).hexdigest()
-
-
-def record_id(name: str) -> str:
-    """Return the id of a function's record. It is a hash, because a name can be longer than an id."""
-    return blake2b(name.encode(), digest_size=_DIGEST_BYTES).hexdigest()

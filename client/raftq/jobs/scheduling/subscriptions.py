@@ -1,0 +1,34 @@
+"""Store the subscriptions that ``on=`` declares, and end those that only earlier code has declared.
+
+A subscription that an operator or a program has made is left alone. So is that of a function that no longer exists.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import PermissionDenied, ProtocolError
+from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.wire.subscriptions import Subscription
+
+
+async def declare_subscriptions(client: AsyncClient, functions: Collection[JobDefinition]) -> None:
+    """Make the subscriptions of these functions match their code.
+
+    Raises:
+        PermissionDenied: the token may not subscribe a function.
+        ProtocolError: a function has ``on=``, and the node is too old for topics.
+    """
+    wanted = {function.queue: spec_of(function).config.topics for function in functions}
+    stored: dict[tuple[str, str], Subscription] = {}
+    for path in dict.fromkeys(function.app.path for function in functions):
+        with suppress(PermissionDenied, ProtocolError):
+            found = await client.subscriptions.list(path or "/")
+            stored |= {(it.topic, it.queue): it for it in found if it.queue in wanted}
+    for queue, topics in wanted.items():
+        for topic in topics:
+            if (topic, queue) not in stored:
+                await client.subscriptions.add(topic, queue, in_code=True)
+    for (topic, queue), subscription in stored.items():
+        if subscription.in_code and topic not in wanted[queue]:
+            await client.subscriptions.delete(topic, queue)

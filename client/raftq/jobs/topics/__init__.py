@@ -1,0 +1,1 @@
+"""Topics: facts of which the nodes give each subscribed function a copy."""
