@@ -141,13 +141,12 @@ def _claimable_in(
     if queue.batch_per_group and due_ms(group.ready, ready, size, _batch_wait_ms(queue)) > now_ms:
         return 0
     starts = min(ready, queue.group_free_slots(group.name))
-    owners = [queue.name]
+    rates = {group_key(queue.name, group.name): queue.group_rate(group.name)}
     if queue.limit is not None:
         starts = min(starts, queue.limit.group_free_slots(group.name))
-        owners.append(queue.limit.name)
-    for key in [group_key(owner, group.name) for owner in owners]:
-        tokens = _tokens(
-            rate_of(state.settings, key), state.rate_limits.empty_at_us(key), now_ms, headroom
-        )
+        key = group_key(queue.limit.name, group.name)
+        rates[key] = rate_of(state.settings, key)
+    for key, rate in rates.items():
+        tokens = _tokens(rate, state.rate_limits.empty_at_us(key), now_ms, headroom)
         starts = min(starts, max(1, tokens))
     return min(ready, starts * size)
