@@ -54,7 +54,7 @@ SHARED_LIMITS: Final = Feature(
 MAX_DELAY: Final = Feature(
     2,
     "A debounce can have a max_delay.",
-    ("InsertOptions.max_delay_ms", "OptionalFields.waits_since"),
+    ("InsertOptions.max_delay_ms", "OptionalFields.due_by"),
 )
 TOPICS: Final = Feature(2, "Nodes deliver the messages of topics.")
 FEATURES: Final[Sequence[Feature]] = (

@@ -32,16 +32,19 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.features import fields_refusal
+from raftq_cluster.core.field_types import OptionalFields, headers_of
+from raftq_cluster.core.operations import Settings
 from raftq_cluster.core.outcomes import Pause, TaskRow
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import deletions
 from raftq_cluster.service.checks import names
 from raftq_cluster.service.protocol.responses import decode_headers
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.version import VERSION as RAFTQ_VERSION
 
 _ID_BYTES: Final = 16
@@ -222,7 +225,7 @@ class IncomingFile:
                 # another shard would stay unavailable.
                 yield [
                     record
-                    for record in _decode_part(frame)
+                    for record in _decode_part(frame, self._log_format)
                     if self._shard or record[0] != snapshot.PREFIX
                 ]
         self._check_complete()
@@ -328,13 +331,14 @@ async def _verify(incoming: IncomingFile) -> None:
         raise Refusal("import_refused", f"{detail}; nothing was deleted")
 
 
-def _decode_part(part: Part) -> list[Record]:
+def _decode_part(part: Part, log_format: int) -> list[Record]:
     try:
         records = decode_chunk(part.payload)
         _check_length(records)
         check_export(records)
         for record in records:
             _check_names_and_counters(record)
+            _check_format(record, log_format)
     except CodecError as error:
         raise Refusal("invalid", f"part {part.number} of the file: {error}") from error
     except Refusal as error:
@@ -345,6 +349,17 @@ def _decode_part(part: Part) -> list[Record]:
 def _check_length(records: Sequence[Any]) -> None:
     if len(records) > MAX_RECORDS:
         raise Refusal("invalid", f"{len(records)} records are too many for one part")
+
+
+def _check_format(record: Sequence[Any], log_format: int) -> None:
+    """Refuse a record that the cluster's older nodes could not read, whatever the file's header says."""
+    refused = None
+    if record[0] == snapshot.SETTING:
+        refused = fields_refusal(Settings, SettingsRow(*record[1:]), log_format)
+    elif record[0] in (snapshot.READY, snapshot.WAITING) and log_format < NEWEST:
+        refused = fields_refusal(OptionalFields, TaskRow(*record[2]).optional, log_format)
+    if refused is not None:
+        raise refusal_of(refused)
 
 
 def _check_group(queue: str, group: str) -> None:

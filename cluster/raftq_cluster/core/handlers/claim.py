@@ -102,6 +102,7 @@ def _claim_batches(state: State, claim: op.Claim) -> Outcome:
         elif fits and queue.has_batch(state.now_ms):
             lease_ms = queue.granted_lease_ms(claim)
             rows = batches.lease_batch(state, queue, claim.caller, lease_ms, bytes_left)
+            shared_limits.settle(state)
         else:
             queues.remove(queue)
             continue
@@ -122,9 +123,12 @@ def _lease(state: State, queue: Queue, claim: op.Claim, group: Group[Task] | Non
     running = queue.running() if queue.is_limited else None
     lease_ms = queue.granted_lease_ms(claim)
     task = lifecycle.lease(state, queue, claim.caller, lease_ms, claim.serial, group=group)
-    if running is not None and queue.running() > running:
-        queue.consume_token(state.now_ms)
-        group_rates.consume(state, queue, task.shared.group)
+    if running is not None:
+        if queue.running() > running:
+            queue.consume_token(state.now_ms)
+            group_rates.consume(state, queue, task.shared.group)
+        if state.touched_limits:
+            shared_limits.settle(state)
     return task
 
 
@@ -227,7 +231,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return ""
     # The lease has expired, so the task no longer counts as running. Renew the lease only if ``max_running`` and
     # ``max_running_per_group`` leave a free slot. Tasks that were claimed as one batch share a slot. So the task can
-    # use its batch's slot if other tasks of the batch still have their leases.
+    # use its batch's slot if other tasks of the batch still have their leases. The same holds for a shared limit.
     queue = task.queue
     group = task.shared.group
     members = queue.batches.get(batch_of(task.shared.optional), {})
@@ -269,7 +273,7 @@ def _claim_by_group(state: State, claim: op.Claim) -> Claimed:
         from_group += 1
         may_go_on = queue.is_limited and queue.running() > running
         group = queue.next_in_batch(row.group, from_group, state.now_ms) if may_go_on else None
-        if group is None and queue.limit is not None:
+        if queue.limit is not None:
             queues = _claimable_queues(state, claim.queues)
         elif group is None and not queue.claimable_count(state.now_ms):
             queues.remove(queue)

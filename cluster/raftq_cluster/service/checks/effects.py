@@ -116,6 +116,13 @@ def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
     return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
 
 
+def _settings_needs(change: op.Configure | op.ChangeSettings, _grants: Grants) -> Iterator[Need]:
+    yield ADMIN, change.pattern, False
+    # The workers of a queue that uses a limit can use up that limit, and snooze it for all its other queues.
+    if change.settings.uses:
+        yield ADMIN, change.settings.uses, False
+
+
 def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> Iterator[Need]:
     """Yield the ``admin`` permission that is needed to pause or configure a group.
 
@@ -170,13 +177,13 @@ EFFECTS: Final[dict[int, Effects]] = {
     # Queue settings are not charged to a storage quota here. The state machine itself limits how many settings each
     # queue prefix may store (``core.handlers.guards.ceilings``).
     op.CONFIGURE: Effects(
-        needs=lambda configure, _: [(ADMIN, configure.pattern, False)],
+        needs=_settings_needs,
         may_need=lambda _configure, _: 0,
         stores_data=_never,
         stores_keys=_never,
     ),
     op.CHANGE_SETTINGS: Effects(
-        needs=lambda change, _: [(ADMIN, change.pattern, False)],
+        needs=_settings_needs,
         may_need=lambda _change, _: 0,
         stores_data=_never,
         stores_keys=_never,

@@ -229,7 +229,7 @@ def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Mod
     for position, insert in enumerate(operation.inserts):
         if position not in keys.duplicates:
             running = _running_before(state, insert, keys.followed.get(position))
-            due = _not_postponed(state, insert, keys.replaced.get(position))
+            due = _within_max_delay(state, insert, keys.replaced.get(position))
             inserts.append(_relinked(due, due.options_or_default, kept_ids, running))
     changes = [
         _relinked(change, change.options_or_default, kept_ids, ()) for change in operation.changes
@@ -237,14 +237,20 @@ def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Mod
     return operation._replace(inserts=inserts, changes=changes)
 
 
-def _not_postponed(state: State, insert: op.Insert, old: Task | None) -> op.Insert:
-    """Shorten the delay of a replacement, so that it is due ``max_delay_ms`` after the first task that did not run."""
+def _within_max_delay(state: State, insert: op.Insert, old: Task | None) -> op.Insert:
+    """Make an insert due at most ``max_delay_ms`` after the first of the unclaimed tasks that it replaces.
+
+    If the task has to wait for others, its delay begins when they have ended, and ``unblocking`` shortens it again.
+    """
     max_delay_ms = insert.options_or_default.max_delay_ms
-    if not max_delay_ms or old is None or old.row().claims or old.has_ended():
+    if not max_delay_ms or insert.arrival != op.DELAY:
         return insert
-    since = OptionalFields(*old.shared.optional).waits_since or old.created
-    delay_ms = min(insert.ms, max(0, since + max_delay_ms - state.now_ms))
-    return insert._replace(ms=delay_ms, optional=with_fields(insert.optional, waits_since=since))
+    due_by = state.now_ms + max_delay_ms
+    if old is not None and old.queue.name == insert.queue and not old.work.claims:
+        first_due_by = OptionalFields(*old.shared.optional).due_by or old.created + max_delay_ms
+        due_by = min(due_by, first_due_by)
+    delay_ms = min(insert.ms, max(0, due_by - state.now_ms))
+    return insert._replace(ms=delay_ms, optional=with_fields(insert.optional, due_by=due_by))
 
 
 def _relinked(part: Any, options: Any, kept_ids: dict[str, str], more: Sequence[str]) -> Any:

@@ -139,16 +139,20 @@ def _keep_place_in_sequence(state: State, ended_id: str, task: Task) -> None:
 
 def unblock(state: State, task: Task) -> None:
     """Unblock a task, so that it becomes ready after its delay, if any. If the task is cancelled, end it instead."""
+    at = unblocked_at_ms(task.at, state.now_ms)
     if task.shared.optional and not task.has_ended():
         if task.is_cancelled():
             end_cancelled(state, task)
             return
-        if OptionalFields(*task.shared.optional).after_needs:
+        fields = OptionalFields(*task.shared.optional)
+        if fields.after_needs:
             state.set_fields(task, after_needs="")
+        if fields.due_by and not task.work.claims:
+            at = min(at, max(fields.due_by, state.now_ms))
     # ``take_out`` copies the task for snapshots in progress, so no ``state.save`` is needed. It also adds the task to
     # ``state.touched``, for the hash with which replicas detect divergence.
     state.take_out(task)
-    task.at = unblocked_at_ms(task.at, state.now_ms)
+    task.at = at
     due_ms = task.at if task.at > state.now_ms else 0
     state.events.append(Event(RELEASED, task.queue.name, task.id, task.version, "", due_ms))
     state.place(task)

@@ -19,7 +19,6 @@ from collections.abc import Iterable
 from itertools import islice
 from sys import maxsize
 
-from raftq_cluster.core.handlers.limits import shared_limits
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key, rate_of
@@ -43,14 +42,17 @@ def next_claim_at(state: State, queue: Queue, group: str) -> int:
 
 def consume(state: State, queue: Queue, group: str) -> None:
     """Use one token of a group, and throttle the group if it has none left. Also charge the queue's shared limit."""
-    if (rate := queue.group_rate(group)) is not None:
+    limit = queue.limit
+    # A queue that has the name of its limit has the same buckets and plans, so charge it only as a member.
+    if (rate := queue.group_rate(group)) is not None and (
+        limit is None or limit.name != queue.name
+    ):
         _consume(state, group_key(queue.name, group), rate)
-    if queue.limit is not None:
-        queue.limit.note_start(queue, state.now_ms)
-        key = group_key(queue.limit.name, group)
+    if limit is not None:
+        limit.note_start(queue, state.now_ms)
+        key = group_key(limit.name, group)
         if (rate := rate_of(state.settings, key)) is not None:
             _consume(state, key, rate)
-        shared_limits.settle(state)
 
 
 def _consume(state: State, key: str, rate: Rate) -> None:

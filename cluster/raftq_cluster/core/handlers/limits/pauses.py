@@ -129,6 +129,8 @@ def holds(state: State, task: Task, options: op.ChangeOptions) -> bool:
 def _new_snooze(state: State, task: Task, ms: int, options: op.ChangeOptions) -> Pause | None:
     """Return the ``Pause`` that snoozes a task's group or queue.
 
+    The scopes ``limit`` and ``limit_group`` snooze the queue's shared limit instead, if it has one.
+
     Return None if the snooze applies to this task only, or if the table of pauses is full.
     """
     if options.snooze == "job":

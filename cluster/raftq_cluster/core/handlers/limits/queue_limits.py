@@ -47,26 +47,28 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
     Tasks that the same modification releases or deletes still count toward the limits. The failures have the reason
     ``CLAIMED``, because the API has no reason that means "limit reached".
     """
-    queue_budgets: dict[str, _Budget] = {}
-    group_budgets: dict[tuple[str, str], _Budget] = {}
-    resumed: set[str] = set()
+    # By the name of a queue or a limit, and a group. The group None stands for all groups together.
+    budgets: dict[tuple[str, str | None], _Budget] = {}
+    shared_budgets: dict[tuple[str, str | None], _Budget] = {}
     failed = []
     for position, task, name, needs_token in _newly_held(state, changes, claimant):
         group = task.shared.group
-        if (name, group) not in group_budgets:
+        if (name, group) not in budgets:
             queue = _existing_or_new_queue(state, name)
-            queue_budgets.setdefault(name, _Budget(queue.free_slots(), queue.tokens(state.now_ms)))
+            budgets.setdefault(
+                (name, None), _Budget(queue.free_slots(), queue.tokens(state.now_ms))
+            )
             group_tokens = group_rates.available_tokens(state, queue, group)
-            group_budgets[name, group] = _Budget(queue.group_free_slots(group), group_tokens)
-        fits_queue = queue_budgets[name].charge(needs_token)
-        fits_group = group_budgets[name, group].charge(needs_token)
-        # Only a claim takes a turn at a shared limit. A change can at most resume one expired lease under it.
-        if uses := state.settings_of(name).uses:
-            limit = task.queue.limit
-            has_slot = limit and min(limit.free_slots(), limit.group_free_slots(group)) > 0
-            fits_queue = fits_queue and bool(has_slot) and not needs_token and uses not in resumed
-            resumed.add(uses)
-        if not (fits_queue and fits_group):
+            budgets[name, group] = _Budget(queue.group_free_slots(group), group_tokens)
+        fits = [budgets[name, it].charge(needs_token) for it in (None, group)]
+        # Only a claim can wait for its turn at a shared limit. So a change can only resume an expired lease there.
+        if needs_token:
+            fits.append(not state.settings_of(name).uses)
+        elif (limit := task.queue.limit) is not None:
+            for it, slots in ((None, limit.free_slots()), (group, limit.group_free_slots(group))):
+                budget = shared_budgets.setdefault((limit.name, it), _Budget(slots, 0))
+                fits.append(budget.charge(needs_token))
+        if not all(fits):
             failed.append(FailedPart(CHANGE, position, task.id, CLAIMED, task.version))
     return failed
 

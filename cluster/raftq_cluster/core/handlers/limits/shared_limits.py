@@ -1,18 +1,25 @@
-"""Keep shared limits up to date, and check the settings ``shared`` and ``uses``; see ``tables/limits``."""
+"""Keep shared limits up to date, and check the settings ``shared`` and ``uses``; see ``tables/shared_limit``."""
+
+from typing import Final
 
 from raftq.wire.names import prefix_of, role_of
-from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.permissions import ADMIN, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS
+
+# The settings that mean something for a limit.
+_OF_LIMITS: Final = (
+    "pattern", "shared", "paused", "rate", "max_running", "rate_per_group", "max_running_per_group", "burst",
+)  # fmt: skip
 
 
 def settle(state: State) -> None:
     """Update the groups and turns of the limits that this entry has touched. Call this before choosing a task."""
     for limit in state.touched_limits:
         limit.update_groups(state.save_queue)
+        limit.update_held_back(state.now_ms)
         if state.import_progress is None:
             limit.update_turn(state.prng, state.now_ms)
         for queue in limit.members:  # the end of the entry counts their claimable tasks
@@ -28,26 +35,52 @@ def end_entry(state: State) -> None:
     settle(state)
 
 
-def refusal(state: State, operation: op.Configure, before: SettingsRow) -> Refused | None:
-    """Return a refusal if new settings would break a rule of shared limits."""
-    row = SettingsRow.of(operation)
-    name, uses = row.pattern, row.uses
-    if (row.shared, uses) == (before.shared, before.uses):
-        return None
-    users = [it.pattern for it in state.settings.rows() if it.uses == (uses or name)]
-    grants = op.header_of(operation).grants
-    if (row.shared or uses) and (name.endswith("*") or role_of(name) != "work"):
-        detail = "shared and uses are for one work queue or limit, not for a pattern"
-    elif row.shared and (uses or name in state.docs.functions or name in state.queues):
-        detail = f"{name} is a queue: give the limit a name of its own"
-    elif before.shared and not row.shared and (users or uses):
-        detail = f"{name} is a limit, and may still be used: remove uses from its queues first"
-    elif uses and not (prefix_of(uses) == prefix_of(name) and state.settings.get(uses).shared):
-        detail = f"{uses} is not a limit below /{prefix_of(name)}: give it the setting shared first"
-    elif uses and grants is not None and not allows(grants, ADMIN, uses):
-        detail = f"using the limit {uses} needs the admin permission on it"
-    elif uses and len(users) >= MAX_MEMBERS:
-        detail = f"at most {MAX_MEMBERS} queues can use one limit"
-    else:
-        return None
-    return Refused("invalid", detail)
+def refusal(state: State, row: SettingsRow, before: SettingsRow) -> Refused | None:
+    """Return a refusal if replacing the settings ``before`` with ``row`` would break a rule of shared limits."""
+    detail = ""
+    if (row.shared or row.uses) and (row.pattern.endswith("*") or role_of(row.pattern) != "work"):
+        detail = "shared and uses need the exact name of a limit or of a work queue"
+    elif row.shared:
+        detail = _why_no_limit(state, row, is_new=not before.shared)
+    elif before.shared:
+        detail = _why_still_needed(state, row.pattern)
+    if not detail and row.uses and row.uses != before.uses:
+        detail = _why_no_member(state, row.pattern, row.uses)
+    return Refused("invalid", detail) if detail else None
+
+
+def _why_no_limit(state: State, row: SettingsRow, *, is_new: bool) -> str:
+    name = row.pattern
+    if is_new and (name in state.docs.functions or name in state.queues):
+        return f"{name} is a queue: give the limit a name of its own"
+    others = [it for it in row._fields if it not in _OF_LIMITS and getattr(row, it) is not None]
+    return (
+        f"{name} is a limit, so it cannot have {others[0]}: set that for a queue" if others else ""
+    )
+
+
+def _why_still_needed(state: State, name: str) -> str:
+    if members := _members_of(state, name):
+        return f"the limit {name} is in use: first remove uses from {', '.join(members)}"
+    return (
+        f"the limit {name} has tasks of its own: first remove them" if name in state.queues else ""
+    )
+
+
+def _why_no_member(state: State, name: str, limit: str) -> str:
+    function = state.docs.functions.get(name)
+    if limit == name:
+        return f"{name} cannot use itself"
+    if prefix_of(limit) != prefix_of(name):
+        return f"{name} can use only a limit below /{prefix_of(name)}, because shards divide queues by prefix"
+    if not state.settings.get(limit).shared:
+        return f"there is no limit {limit}: create it with the setting shared"
+    if function is not None and function.kind == WORKFLOW:
+        return f"{name} is a workflow: give the limit to the jobs that it runs with flow.child"
+    if len(_members_of(state, limit)) >= MAX_MEMBERS:
+        return f"at most {MAX_MEMBERS} queues can use one limit"
+    return ""
+
+
+def _members_of(state: State, limit: str) -> list[str]:
+    return [row.pattern for row in state.settings.rows() if row.uses == limit]

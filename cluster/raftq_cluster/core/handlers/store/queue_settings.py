@@ -57,12 +57,12 @@ def configure(state: State, operation: op.Configure) -> Outcome:
         refused = refused or _sqs_refusal(state, pattern)
         if refused is not None:
             return refused
-    if (refused := shared_limits.refusal(state, operation, before)) is not None:
+    if (refused := shared_limits.refusal(state, row, before)) is not None:
         return refused
     if not state.settings.put(row, state.rules):
         return store_full("max_settings", max_patterns(state.rules))
     if pattern in state.limits:
-        state.limits[pattern].read_settings()
+        state.limits[pattern].read_settings(state.now_ms)
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
     claimant = operation.claimant

@@ -239,6 +239,7 @@ def discard(state: State) -> None:
     state.freeing = chain(
         state.freeing or (), free_in_steps(old, state.save_queue), state.timers.free()
     )
+    state.touched_limits.clear()
     state.init_queues()
     state.tasks = {}
     state.logs = {}

@@ -27,7 +27,8 @@ its sequence number (``tables/claim_order/shares``).
 In the order ``priority``, groups are compared by the priority of their next task first (``ReadyTasks.rank``).
 
 A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token. A
-paused or snoozed group is also in no run queue (``tables/claim_order/pauses``).
+paused or snoozed group is also in no run queue (``tables/claim_order/pauses``), and neither is a group that a shared
+limit holds back (``tables/shared_limit``).
 
 In the order ``strict``, a group may hold only one task, and is skipped while one of its tasks waits for a retry. Groups
 with such a task always have separate run queues, so switching a queue to ``strict`` moves no group.
@@ -46,7 +47,7 @@ finds them, so that a claim does not search through the groups whose batches are
 """
 
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from heapq import heapify, heappop, merge
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -307,6 +308,7 @@ class GroupedReady(Generic[T]):
     """
 
     __slots__ = (
+        "_blocked",
         "_clock",
         "_due_groups",
         "_group_count_by_load",
@@ -324,7 +326,6 @@ class GroupedReady(Generic[T]):
         "_throttled",
         "_twins",
         "_views",
-        "blocked",
         "claimable_total",
         "shares",
         "woken_total",
@@ -355,7 +356,7 @@ class GroupedReady(Generic[T]):
         self.shares = Shares(overhead)
         self._throttled: set[str] = set()  # groups that wait for a rate token
         self._paused: set[str] = set()
-        self.blocked: Container[str] = ()  # ``Limit.blocked``, if the queue uses a shared limit
+        self._blocked: Collection[str] = ()  # the groups that a shared limit holds back
 
         # Totals over the groups in the run queues; see ``_add_to_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
@@ -771,6 +772,17 @@ class GroupedReady(Generic[T]):
             group.held_back_at = self._clock.now_ms
             self._reposition(group)
 
+    def set_blocked(self, blocked: Collection[str]) -> None:
+        """Hold back the groups in the set of a shared limit, which calls ``recheck`` whenever it changes that set."""
+        changed = {*self._blocked, *blocked}
+        self._blocked = blocked
+        for name in sorted(changed & self._groups.keys()):
+            self.recheck(name)
+
+    def busy_names(self) -> list[str]:
+        """Return the names of the groups that occupy workers."""
+        return [name for name, group in self._groups.items() if group.busy]
+
     def busy_in(self, name: str) -> int:
         """Return how many workers a group occupies."""
         return self._groups[name].busy if name in self._groups else 0
@@ -865,7 +877,7 @@ class GroupedReady(Generic[T]):
         if self._due_groups is not None:
             self._due_groups.changed[group.name] = None
         ready = len(group.ready)
-        is_throttled = group.name in self._throttled or group.name in self.blocked
+        is_throttled = group.name in self._throttled or group.name in self._blocked
         if ready == 0 or (is_throttled and not group.is_twin) or group.name in self._paused:
             self._unschedule(group)
             return

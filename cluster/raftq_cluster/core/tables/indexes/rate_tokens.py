@@ -2,7 +2,7 @@
 
 A token allows one claim. One timestamp, ``empty_at_us``, describes a token bucket: all tokens that were generated up to
 that time are used (see ``rates``). A queue with tasks stores its own timestamp. This table stores the timestamps of
-empty queues and of rate-limited groups.
+empty queues, of shared limits and of rate-limited groups.
 
 A group's key is its queue's name and its own name, joined by a space. Queue names contain no spaces, so the keys of
 groups and queues never collide.
@@ -82,7 +82,7 @@ class RateLimits:
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:
-        """Add a queue to ``waiting`` if its ready tasks wait for a token or for their batch, and remove it otherwise.
+        """Add a queue to ``waiting`` if its ready tasks wait for a token, a turn or a batch; else remove it.
 
         Call this after the queue's ready tasks, tokens or settings have changed. Otherwise waiting claims are not woken
         when the next token is available.
@@ -91,7 +91,7 @@ class RateLimits:
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = queue.rate.wake_ms(queue.empty_at_us)
         if due_ms <= now_ms and queue.limit is not None and queue.ready and not queue.paused:
-            due_ms = queue.limit.wake_ms(now_ms)
+            due_ms = queue.limit.wake_ms(queue, now_ms)
         if due_ms <= now_ms and queue.batch_size > 1 and not queue.paused:
             due_ms = queue.batch_due_ms() or 0
         if due_ms > now_ms:

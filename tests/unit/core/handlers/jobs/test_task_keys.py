@@ -468,3 +468,48 @@ def test_replacement_keeps_turn_of_its_group(client):
     put(client, "later", group="b")
     put(client, "new", key="k", group="a", if_key_exists="replace")
     assert client.claim("/q")[0].id == "new"
+
+
+def debounce(client: Client, id_: str) -> Task:
+    return put(client, id_, key="k", if_key_exists="replace", delay="30s", max_delay="5m")
+
+
+def test_max_delay_bounds_each_series_of_replacements(client, clock):
+    runs = []
+    for second in range(0, 1_000, 20):
+        if (task := client.claim("/q", wait=0)) is not None:
+            runs.append((second, task.value))
+            client.modify(deletes=[task])
+        debounce(client, f"at{second}")
+        clock.advance(20)
+    assert runs == [(300, "at280"), (600, "at580"), (900, "at880")]
+
+
+def test_max_delay_counts_from_a_first_task_that_has_none(client, clock):
+    first = put(client, "first", key="k", delay="1h")
+    clock.advance(290)
+    assert debounce(client, "second").at == first.created + 300_000
+
+
+def test_max_delay_bounds_the_delay_after_a_running_task(client, clock):
+    put(client, "running", key="k")
+    running = client.claim("/q", lease="1h", wait=0)
+    debounce(client, "next")
+    clock.advance(400)
+    assert client.claim("/q", wait=0) is None
+    client.modify(deletes=[running])
+    assert client.claim("/q", wait=0).id == "next"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"delay": 1},
+        {"key": "k", "delay": 1},
+        {"key": "k", "if_key_exists": "replace"},
+        {"key": "k", "if_key_exists": "replace", "delay": 3},
+    ],
+)
+def test_max_delay_is_refused_without_a_shorter_debounce(client, fields):
+    with pytest.raises(InvalidRequest, match="max_delay_ms"):
+        put(client, "a", max_delay=2, **fields)
