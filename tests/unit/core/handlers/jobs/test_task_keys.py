@@ -477,28 +477,28 @@ def debounce(client: Client, id_: str) -> Task:
 def test_max_delay_bounds_each_series_of_replacements(client, clock):
     runs = []
     for second in range(0, 1_000, 20):
-        if (task := client.claim("/q", wait=0)) is not None:
+        for task in client.claim("/q"):
             runs.append((second, task.value))
             client.modify(deletes=[task])
         debounce(client, f"at{second}")
-        clock.advance(20)
+        clock.jump(20_000)
     assert runs == [(300, "at280"), (600, "at580"), (900, "at880")]
 
 
 def test_max_delay_counts_from_a_first_task_that_has_none(client, clock):
     first = put(client, "first", key="k", delay="1h")
-    clock.advance(290)
+    clock.jump(290_000)
     assert debounce(client, "second").at == first.created + 300_000
 
 
 def test_max_delay_bounds_the_delay_after_a_running_task(client, clock):
     put(client, "running", key="k")
-    running = client.claim("/q", lease="1h", wait=0)
+    (running,) = client.claim("/q", lease="1h")
     debounce(client, "next")
-    clock.advance(400)
-    assert client.claim("/q", wait=0) is None
+    clock.jump(400_000)
+    assert client.claim("/q") == []
     client.modify(deletes=[running])
-    assert client.claim("/q", wait=0).id == "next"
+    assert [task.id for task in client.claim("/q")] == ["next"]
 
 
 @pytest.mark.parametrize(
