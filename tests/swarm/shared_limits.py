@@ -1,7 +1,7 @@
 """A reference model of shared limits, for the model of claims in ``scheduling``.
 
 It recounts the leases from the tasks, and reads the rate tokens and the turns from the machine. ``guarantees`` checks
-the tokens, and ``tests/unit/core/handlers/limits/test_shared_limits.py`` that turns are fair.
+the tokens, and ``tests/unit/core/handlers/limits`` that turns are fair.
 """
 
 from sys import maxsize
