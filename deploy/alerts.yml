@@ -174,6 +174,14 @@ groups:
           summary: "{{ $value }} schedules in {{ $labels.queue }} are overdue"
           description: Their runs cannot be enqueued, for example because a queue is full. `raftq check` says why.
 
+      - alert: RaftqSubscriberStuck
+        expr: max by (cluster, queue) (raftq:problems{kind=~"topic_blocked|subscription_unused"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} messages of a topic wait in {{ $labels.queue }}"
+          description: A subscriber is full, or no worker takes its copies. `raftq check` names the subscription.
+
       - alert: RaftqNoProgress
         # The node has already waited for five minutes. The range bridges the runs between two snoozes.
         expr: max by (cluster, queue) (max_over_time(raftq:problems{kind="no_progress"}[1m])) > 0

@@ -1,13 +1,15 @@
 """Documents to subscribe queues to topics. A topic is a queue ``APP/raftq-topics/NAME``; an insert there publishes."""
 
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, Meta, UnsetType
 
 from raftq.wire.documents import Document, QueueName, QueuePath, Reply, Selector, TopLevelReply
 
 MAX_SUBSCRIBERS: Final = 100  # of one topic
 MAX_SUBSCRIPTIONS: Final = 10_000
+MAX_OWED: Final = 1_000  # of the waiting messages that the list of topics examines for each
+MAX_UNROUTED: Final = 100
 NO_SUBSCRIBER: Final = "the topic has no subscriber"  # the log of such a message in the history
 
 
@@ -46,15 +48,67 @@ class SubscriptionsRequest(Document):
 
 
 class Subscription(Reply):
-    """A queue that gets a copy of each message of a topic. ``set_by`` names the token that has subscribed it."""
+    """A queue that gets a copy of each message of a topic. ``set_by`` names the token that has subscribed it.
+
+    ``since`` is when, in ms since the epoch.
+    """
 
     topic: str
     queue: str
     in_code: bool = False
     set_by: str = ""
+    since: int = 0
 
 
 class SubscriptionsReply(TopLevelReply, kw_only=True):
     """The subscriptions that match, sorted by topic and queue."""
 
     subscriptions: list[Subscription]
+
+
+class TopicsRequest(Document):
+    """The topics that you may read, and those to which a queue subscribes that you may read.
+
+    With ``path``, the topic or one of its subscribers is at or below that path.
+    """
+
+    path: Selector[QueuePath] = UNSET
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+
+
+class Subscriber(Reply, kw_only=True):
+    """A subscription in the list of topics.
+
+    ``owed`` counts the messages that wait because the queue has refused its copy, among the first 1,000 that wait.
+    ``error`` is the reason, if it is known.
+    """
+
+    queue: str
+    in_code: bool = False
+    set_by: str = ""
+    since: int = 0
+    owed: int = 0
+    error: str = ""
+
+
+class Topic(Reply, kw_only=True):
+    """A topic. If you may not read it, it has no counts, and only the subscribers that you may read.
+
+    ``backlog`` counts the messages that are due, and still owe a copy. ``delayed`` counts those that are not due yet.
+    ``unrouted`` counts up to 100 messages in the history that found no subscriber; ``more_unrouted`` says that there
+    may be more. To list them, search the topic's history for the text "the topic has no subscriber".
+    """
+
+    name: str
+    subscribers: list[Subscriber]
+    backlog: int | UnsetType = UNSET
+    delayed: int | UnsetType = UNSET
+    unrouted: int | UnsetType = UNSET
+    more_unrouted: bool = False
+
+
+class TopicsReply(TopLevelReply, kw_only=True):
+    """The topics, sorted by name. ``more`` is true if ``limit`` has cut the list."""
+
+    topics: list[Topic]
+    more: bool = False

@@ -321,6 +321,14 @@ _ALL: Final = (
         _SCHEDULE_ERRORS,
     ),
     VerbSpec(
+        "topics",
+        "GET",
+        "/v1/topics",
+        subscriptions.TopicsRequest,
+        subscriptions.TopicsReply,
+        "List topics, with their subscribers and backlogs",
+    ),
+    VerbSpec(
         "subscriptions",
         "GET",
         "/v1/subscriptions",

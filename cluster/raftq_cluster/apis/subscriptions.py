@@ -122,7 +122,8 @@ async def readable_subscriptions(
 
     With a ``path``, one of the two must also be at or below it.
     """
-    answer = await client.with_permissions(READ, NAMESPACE).read(docs_query(None), stale=stale)
+    node = client.with_permissions(READ, NAMESPACE).routed()
+    answer = await node.read(docs_query(None), stale=stale)
     docs = valid_docs(
         doc
         for doc in answer.value
@@ -145,8 +146,8 @@ def _subscription_of(doc: DocRow) -> api.Subscription:
     try:
         stored = json.decode(doc.value, type=api.Subscription)
     except MsgspecError:
-        return api.Subscription(topic=doc.key, queue=doc.secondary_key)
-    return replace(stored, topic=doc.key, queue=doc.secondary_key)
+        stored = api.Subscription(topic="", queue="")
+    return replace(stored, topic=doc.key, queue=doc.secondary_key, since=doc.created)
 
 
 VERBS: Final[tuple[Verb, ...]] = (

@@ -13,6 +13,7 @@ from raftq_cluster.apis.diagnostics.verbs import diagnostic_verbs
 from raftq_cluster.apis.jobs.verbs import job_verbs
 from raftq_cluster.apis.kinds import AsyncVerb, CompoundVerb, OperationVerb, Result, Verb
 from raftq_cluster.apis.schedules import schedule_verbs
+from raftq_cluster.apis.topics import topic_verbs
 from raftq_cluster.apis.workflows.verbs import workflow_verbs
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim
@@ -85,6 +86,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     *job_verbs(_call_by_name),
     *workflow_verbs(_call_by_name),
     *schedule_verbs(_call_by_name),
+    *topic_verbs(_call_by_name),
     *diagnostic_verbs(_call_by_name),
 )
 VERBS: Final[dict[str, Verb]] = {verb.name: verb for verb in _ALL}

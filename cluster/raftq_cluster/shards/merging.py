@@ -13,7 +13,9 @@ from raftq_cluster.core import queries
 
 
 def merge_rows(query: Any, lists: Iterable[Iterable[Any]]) -> list[Any]:
-    """Merge the rows of a query for ``Tasks``, ``Queues`` or ``Namespaces``."""
+    """Merge the rows of a query for ``Tasks``, ``Queues``, ``Namespaces`` or ``TopicNames``."""
     if isinstance(query, queries.Tasks):
         return in_order_of(query.ids, lists)
+    if isinstance(query, queries.TopicNames):
+        return list(chain(*lists))
     return sorted(chain(*lists), key=attrgetter("name"))

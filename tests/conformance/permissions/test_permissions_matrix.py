@@ -231,6 +231,7 @@ async def fill(node: Any, place: str) -> None:
         ("modify", {"inserts": [{"queue": "Q", "id": f"a{place[1:]}", "after": ["T"]}]}),
         ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),
         ("set_schedule", {"queue": "Q/s", "key": "k", "schedule": "1h"}),
+        ("subscribe", permissions_matrix.SUBSCRIPTION),
         ("claim", {"queues": ["Q/none"], "claimant": "w", "wait_ms": 1}),
         ("configure", {"pattern": "Q", "max_tasks": 99}),
     )

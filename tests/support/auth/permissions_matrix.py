@@ -49,6 +49,8 @@ MOVE: Final = (
 SCHEDULE: Final = {"queue": "Q/s", "key": "k"}
 SCHEDULES: Final = "Q/raftq-schedules"
 ENQUEUES: Final = Requirement("insert", "Q/s")
+TOPIC: Final = "Q/raftq-topics/t"
+SUBSCRIPTION: Final = {"topic": TOPIC, "queue": "R"}
 ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
@@ -145,6 +147,16 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         ),
     ),
     "schedule": (requires(SCHEDULE, "read", SCHEDULES),),
+    "subscribe": (
+        Rule(
+            SUBSCRIPTION,
+            (Requirement("read", TOPIC), Requirement("insert", "R"), Requirement("change", "R")),
+        ),
+    ),
+    # The topic's owner may also end a subscription, with ``delete`` on the topic.
+    "unsubscribe": (requires(SUBSCRIPTION, "change|delete", "R"),),
+    "subscriptions": (sees({"path": "Q"}),),
+    "topics": (sees({"path": "Q"}),),
     "schedules": (sees({"path": "Q"}),),
     "rerun": (Rule({"id": "F"}, (Requirement("read", is_named=False), Requirement("insert"))),),
     "requeue": (

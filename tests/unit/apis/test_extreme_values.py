@@ -108,6 +108,8 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         "DocDepend.id": id_,
         "Post.id": id_,
         **dict.fromkeys(("Append.id", "Emit.id"), f"{id_}b"),
+        "TraceRequest.header": "order=7",
+        "topic": f"/{team}/raftq-topics/{number}",
         "SetScheduleRequest.schedule": "1h",
         **dict.fromkeys(("SetScheduleRequest.arguments", "SetScheduleRequest.meta"), AN_OBJECT),
         "Emit.offset": 0,

@@ -20,6 +20,11 @@ class AsyncSubscriptionsApi:
         reply = await self._calls.reply("subscriptions", request, api.SubscriptionsReply)
         return reply.subscriptions
 
+    async def topics(self, path: str | UnsetType = UNSET, *, limit: int = 100) -> api.TopicsReply:
+        """List the topics with their subscribers and backlogs. ``path`` selects by the topic or a subscriber."""
+        request = api.TopicsRequest(path=path, limit=limit)
+        return await self._calls.reply("topics", request, api.TopicsReply)
+
     async def add(self, topic: str, queue: str, *, in_code: bool = False) -> bool:
         """Copy each later message of ``topic`` to ``queue``. Return whether the subscription is new."""
         request = api.SubscribeRequest(topic=topic, queue=queue, in_code=in_code)

@@ -34,6 +34,7 @@ from raftq_cluster.apis.diagnostics.thresholds import (
     MAX_PROBLEMS_PER_KIND,
     UNSERVED_MS,
 )
+from raftq_cluster.apis.diagnostics.topic_problems import topic_problems
 from raftq_cluster.apis.diagnostics.waiting_reasons import (
     and_more,
     is_on_hold,
@@ -97,17 +98,19 @@ async def find_problems(
     ]
     maybe_late = [queue for queue in active if queue not in unserved and queue not in unpolled]
     stuck, explained = await workflow_problems(service, now_ms, only)
+    of_topics, postponed = await topic_problems(service, queues, now_ms, only)
     problems = [
         *node_problems(status, now_ms),
         *(write_problems if status.leader else ()),  # a missing leader is already reported above
         *await capacity_problems(service, status, now_ms),
         *await _no_worker_problems(service, unserved, unpolled),
         *await _schedule_problems(service, queues, only, is_full=bool(status.capacity.lacks)),
-        *await task_problems(service, now_ms, only, explained),
+        *await task_problems(service, now_ms, only, [*explained, *postponed]),
         *await stalled_workers.worker_stalls(service, claimable, now_ms),
         *await stalled_workers.limit_stalls(service, active, now_ms),
         *await limit_problems(service, queues, now_ms),
         *stuck,
+        *of_topics,
         *await held_slot_problems(service, answer.value, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),

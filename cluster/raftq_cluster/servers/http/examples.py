@@ -383,6 +383,20 @@ EXAMPLES: Final[dict[str, Example]] = {
     "resume_schedule": Example(_SCHEDULE_NAME, {"due": _NOW_MS, "paused": False}),
     "trigger_schedule": Example(_SCHEDULE_NAME, {"id": _ID, "queue": "/shop/report"}),
     "delete_schedule": Example(_SCHEDULE_NAME, {"deleted": True}),
+    "topics": Example(
+        {"path": "/shop"},
+        {
+            "topics": [
+                {
+                    "name": _SUBSCRIPTION["topic"],
+                    "subscribers": [{"queue": _SUBSCRIPTION["queue"], "since": _NOW_MS}],
+                    "backlog": 0,
+                    "delayed": 2,
+                    "unrouted": 0,
+                }
+            ]
+        },
+    ),
     "subscribe": Example(_SUBSCRIPTION, {"changed": True}),
     "unsubscribe": Example(_SUBSCRIPTION, {"changed": True}),
     "subscriptions": Example({"path": "/shop"}, {"subscriptions": [_SUBSCRIPTION]}),

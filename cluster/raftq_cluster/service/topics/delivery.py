@@ -31,6 +31,7 @@ MAX_STEP_BYTES: Final = 512 << 10  # of the copies of one step, unless it has on
 _COPY_BYTES: Final = (
     1_000  # what a copy counts as besides its data, so that small ones have a limit too
 )
+_REFUSES: Final = " takes no copy: "  # in an error, between the subscriber and the reason
 _decode_owed: Final = json.Decoder(list[str]).decode
 
 
@@ -73,7 +74,7 @@ class Delivery:
             options = op.ChangeOptions(job_header=self._header_with(owed))
             change = op.Change(row.id, row.version, None, op.LEASE, LEASE_MS, options=options)
         else:
-            error = "{} takes no copy: {}".format(*next(iter(self._refused.items())))
+            error = _REFUSES.join(next(iter(self._refused.items())))
             options = op.ChangeOptions(job_header=self._header_with(owed), log=_tail(self._log))
             change = _retry(row, error)._replace(options=options)
         return op.Modify(None, CLAIMANT, self._copies, [change])
@@ -142,6 +143,12 @@ def owed_by(row: TaskRow) -> list[str] | None:
         return None if owed is None else _decode_owed(owed)
     except MsgspecError:
         return None
+
+
+def refusal_in(error: str) -> tuple[str, str]:
+    """Split the error of a waiting message into the subscriber that has refused its copy, or "", and the reason."""
+    queue, found, reason = error.partition(_REFUSES)
+    return (queue, reason) if found else ("", error)
 
 
 def _retry(row: TaskRow, error: str) -> op.Change:

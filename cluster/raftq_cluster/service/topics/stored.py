@@ -37,7 +37,10 @@ def check_subscription(topic: str, queue: str) -> None:
     """Raise ``Refusal`` unless ``queue`` can subscribe to ``topic``."""
     check_queue(topic, "topic")
     check_queue(queue)
-    if not is_topic(topic):
+    for field, name in (("topic", topic), ("queue", queue)):
+        if name.endswith("*"):
+            raise Refusal("invalid", f"give an exact name, not the pattern {name}", field=field)
+    if not (is_topic(topic) and is_function(topic)):
         raise Refusal(
             "invalid", f"{topic} is no topic: write /APP/raftq-topics/NAME", field="topic"
         )

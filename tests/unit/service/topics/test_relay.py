@@ -1,60 +1,26 @@
 """The relay on a manual clock: when it wakes, and what each subscriber gets when writes are refused or lost."""
 
-import asyncio
+from itertools import count
 
 import pytest
 import pytest_asyncio
 from msgspec import json
-from tests.support.in_process.services import ask
+from tests.support.in_process.topics import MAIL, PAID, POINTS, topic_node
 
-from raftq.testing import ManualClock
-from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.service.service import Service
+from raftq.wire.durations import HOUR_MS
+from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.service.topics import relay
+from raftq_cluster.service.topics.delivery import CLAIMANT
+from raftq_cluster.service.topics.stored import NAMESPACE, id_of
 
 pytestmark = pytest.mark.asyncio
-PAID = "/shop/raftq-topics/paid"
-MAIL, POINTS = "/mail/receipt", "/loyalty/points"
-
-
-class Node:
-    def __init__(self) -> None:
-        self.clock = ManualClock(1_800_000_000_000)
-        self.backend = MemoryBackend(self.clock.time_ms)
-        self.service = Service(self.backend)
-
-    async def ask(self, verb, **fields):
-        return await ask(self.service, verb, **fields)
-
-    async def subscribe(self, *queues):
-        for queue in queues:
-            await self.ask("subscribe", topic=PAID, queue=queue)
-
-    async def publish(self, *values, **fields):
-        inserts = [{"queue": PAID, "value": value} | fields for value in values]
-        reply = await self.ask("modify", inserts=inserts)
-        await self.after(0)
-        return reply.inserted
-
-    async def after(self, ms):
-        """Let time pass, fire the node's timer if it is due, and let the relay finish."""
-        self.clock.jump(ms)
-        self.service.check_due()
-        for _ in range(20):
-            await asyncio.sleep(0)
-
-    async def tasks(self, queue):
-        return (await self.ask("tasks", queue=queue, limit=1_000, consistency="stale")).tasks
-
-    async def values(self, queue):
-        return sorted(json.decode(task.value) for task in await self.tasks(queue))
 
 
 @pytest_asyncio.fixture
 async def node():
-    node = Node()
-    await node.service.start()
-    yield node
-    await node.service.stop()
+    async with topic_node() as node:
+        yield node
 
 
 async def test_relay_copies_message_with_its_group_priority_and_headers(node):
@@ -88,3 +54,108 @@ async def test_relay_delays_only_copies_of_full_subscriber(node):
     for queue in (MAIL, *others):
         assert await node.values(queue) == list(range(5))
     assert await node.tasks(PAID) == []
+
+
+async def test_relay_does_no_work_while_nothing_is_due(node, monkeypatch):
+    await node.subscribe(MAIL)
+    await node.publish(1)
+    await node.publish(2, delay_ms=60_000)
+    reads = []
+    monkeypatch.setattr(node.backend, "read", reads.append)
+    await node.ask("modify", inserts=[{"queue": MAIL}])
+    index = node.backend.status().index
+    await node.after(59_000)
+    assert (reads, node.backend.status().index) == ([], index)
+
+
+async def test_relay_wakes_when_topic_is_resumed(node):
+    await node.subscribe(MAIL)
+    await node.ask("configure", pattern="/shop/*", paused=True)
+    await node.publish(7)
+    assert await node.values(MAIL) == []
+    await node.ask("configure", pattern="/shop/*")
+    await node.after(0)
+    assert await node.values(MAIL) == [7]
+
+
+async def test_relay_keeps_retrying_for_the_subscribers_of_the_first_delivery(node):
+    await node.subscribe(MAIL)
+    await node.ask("configure", pattern=MAIL, max_tasks=1)
+    await node.publish(1, 2)
+    await node.subscribe(POINTS)
+    for _ in range(30):
+        await node.after(HOUR_MS)
+    (message,) = await node.tasks(PAID)
+    assert (message.attempt, message.at) == (31, node.clock.time_ms() + HOUR_MS)
+    await node.ask("unsubscribe", topic=PAID, queue=MAIL)
+    await node.after(HOUR_MS)
+    assert await node.tasks(PAID) == await node.tasks(POINTS) == []
+
+
+async def test_relay_copies_value_of_the_largest_size(node):
+    await node.subscribe(MAIL, POINTS)
+    value = "x" * (node.service.limits.max_value_bytes - 2)
+    await node.publish(value)
+    assert await node.values(MAIL) == await node.values(POINTS) == [value]
+
+
+async def test_relay_copies_message_with_key_once(node):
+    await node.subscribe(MAIL)
+    for _ in range(2):
+        await node.publish(7, key="order-7", if_key_exists="keep")
+        await node.after(HOUR_MS)
+    assert await node.values(MAIL) == [7]
+
+
+@pytest.mark.parametrize(
+    ("owed", "expected"), [([MAIL, "/secret/x"], [MAIL]), (7, [MAIL, POINTS]), ([], [])]
+)
+async def test_relay_lets_forged_header_only_narrow_the_subscribers(node, owed, expected):
+    await node.subscribe(MAIL, POINTS)
+    await node.publish(7, job_header={"owed": owed, "topic": "/other", "validated": "x"})
+    assert [it for it in (MAIL, POINTS, "/secret/x") if await node.tasks(it)] == expected
+    for copy in await node.tasks(MAIL):
+        assert json.decode(copy.job_header) == {"topic": PAID}
+
+
+async def test_relay_ignores_docs_that_are_no_subscriptions(node):
+    docs = [
+        {"namespace": NAMESPACE, "key": PAID, "secondary_key": queue, "id": id_of(PAID, queue)}
+        for queue in ("", PAID, "/a b/c", MAIL)
+    ]
+    await node.ask("modify", doc_inserts=docs)
+    await node.publish(7)
+    assert [it.name for it in (await node.ask("queues")).queues] == [MAIL]
+    assert [it.queue for it in (await node.ask("subscriptions")).subscriptions] == [MAIL]
+
+
+async def test_relay_copies_nothing_of_cancelled_message(node):
+    await node.subscribe(MAIL)
+    (message,) = await node.publish(7, delay_ms=1_000)
+    await node.ask("cancel", ids=[message.id])
+    await node.after(1_000)
+    assert await node.tasks(MAIL) == []
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("lost", range(1, 8))
+async def test_relay_copies_once_if_an_outcome_is_lost(node, monkeypatch, lost, is_applied):
+    monkeypatch.setattr(relay, "RETRY_S", 0)
+    others = ["/a/first", "/z/last"]
+    await node.subscribe(MAIL, *others)
+    await node.ask("configure", pattern=MAIL, max_tasks=1)
+    await node.publish(0)
+    submit, numbers = node.backend.submit, count(1)
+
+    def lossy(operations, sink):
+        if getattr(operations[0], "claimant", "") != CLAIMANT or next(numbers) != lost:
+            return submit(operations, sink)
+        if is_applied:
+            submit(operations, discard_outcomes)
+        return sink(0, [NotDone("outcome_unknown", "lost")] * len(operations))
+
+    monkeypatch.setattr(node.backend, "submit", lossy)
+    await node.publish(1, 2)
+    await node.ask("configure", pattern=MAIL)
+    await node.after(HOUR_MS)
+    assert [await node.values(queue) for queue in (MAIL, *others)] == [[0, 1, 2]] * 3

@@ -1,0 +1,137 @@
+"""Topics on each backend and across shards: each subscriber gets exactly one copy of each message."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec import json
+from tests.support.in_process.backend_subjects import NodeOverPostgres
+from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
+from tests.support.in_process.shard_pair import joined_shards, moved
+from tests.support.postgres.server import fresh_schema, shared_server
+
+from raftq.testing import ManualClock
+from raftq_cluster.service.refusals import Refusal
+
+pytestmark = pytest.mark.asyncio
+PAID = "/shop/raftq-topics/paid"
+MAIL, POINTS = "/mail/receipt", "/loyalty/points"
+
+
+def apart_from_subscriptions():
+    return other_shard("shop, mail, loyalty")
+
+
+@asynccontextmanager
+async def two_postgres_nodes():
+    async with (
+        fresh_schema(shared_server()) as database,
+        started(NodeOverPostgres(shared_server(), database).backend) as service,
+        started(NodeOverPostgres(shared_server(), database).backend),
+    ):
+        yield service
+
+
+async def publish(service, *values):
+    await ask(service, "modify", inserts=[{"queue": PAID, "value": value} for value in values])
+
+
+async def received(service, queue, count=1):
+    """Claim copies until there are ``count``, and return their values."""
+    values = []
+    while len(values) < count:
+        tasks = (await ask(service, "claim", queues=[queue], limit=100, wait_ms=30_000)).tasks
+        assert tasks
+        values += [json.decode(task.value) for task in tasks]
+    return sorted(values)
+
+
+async def listed_when(service, is_done):
+    async with asyncio.timeout(30):
+        while not is_done(topic := (await ask(service, "topics")).topics[0]):
+            await asyncio.sleep(0)
+    return topic
+
+
+@pytest.mark.parametrize("site", [raft, two_postgres_nodes, apart_from_subscriptions])
+async def test_relay_gives_each_subscriber_one_copy(site):
+    async with site() as service:
+        for queue in (MAIL, POINTS):
+            team = token(service, "team", f"all:{queue}", "read:/shop/raftq-topics/*")
+            await ask(team, "subscribe", topic=PAID, queue=queue)
+        values = sorted([*map(str, range(20)), "large enough to be moved to disk" * 1_000])
+        publisher = token(service, "shop", f"insert:{PAID}")
+        await asyncio.gather(*[publish(publisher, value) for value in values])
+        await listed_when(service, lambda topic: not topic.backlog)
+        for queue in (MAIL, POINTS):
+            assert await received(service, queue, len(values)) == values
+
+
+@pytest.mark.parametrize("site", [raft, postgres, apart_from_subscriptions])
+async def test_topics_count_messages_without_subscriber(site):
+    async with site() as service:
+        await publish(service, 1, 2)
+        topic = await listed_when(service, lambda topic: topic.unrouted == 2)
+        assert (topic.name, topic.subscribers, topic.backlog) == (PAID, [], 0)
+
+
+async def test_subscribe_refuses_queue_in_another_shard():
+    async with other_shard("mail") as service:
+        with pytest.raises(Refusal, match="in different shards"):
+            await ask(service, "subscribe", topic=PAID, queue=MAIL)
+
+
+async def test_relay_holds_copy_while_a_move_separates_the_subscriber():
+    clock = ManualClock()
+    async with joined_shards(clock.time_ms, other="other") as shards:
+        service = shards["main"]
+        for queue in (MAIL, POINTS):
+            await ask(service, "subscribe", topic=PAID, queue=queue)
+        await moved(shards, "mail", "other")
+        await publish(service, 7)
+        assert await received(service, POINTS) == [7]
+        topic = await listed_when(service, lambda topic: topic.subscribers[1].owed)
+        assert "shard" in topic.subscribers[1].error
+        await moved(shards, "shop", "other")
+        clock.jump(1_000)
+        assert await received(service, MAIL) == [7]
+
+
+async def test_relay_finds_subscriptions_that_have_moved():
+    async with joined_shards(other="other") as shards:
+        await ask(shards["main"], "subscribe", topic=PAID, queue=MAIL)
+        moving = asyncio.create_task(moved(shards, "raftq-subscriptions", "other"))
+        count = 0
+        while not moving.done():
+            await publish(shards["main"], count := count + 1)
+            await asyncio.sleep(0)
+        await moving
+        assert await received(shards["main"], MAIL, count) == list(range(1, count + 1))
+
+
+async def test_relay_postpones_messages_while_the_subscriptions_are_out_of_reach():
+    clock = ManualClock()
+    async with joined_shards(clock.time_ms, other="shop, mail") as shards:
+        service = shards["other"]
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        shards.lose("main")
+        await publish(service, 7)
+        async with asyncio.timeout(30):
+            while not (await ask(service, "tasks", queue=PAID)).tasks[0].attempt:
+                await asyncio.sleep(0)
+        shards.away.clear()
+        await shards.until_joined()
+        clock.jump(1_000)
+        assert await received(service, MAIL) == [7]
+
+
+async def test_problems_report_unused_subscription_in_another_shard():
+    clock = ManualClock()
+    async with joined_shards(clock.time_ms, other="shop, mail") as shards:
+        service = shards["main"]
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        await publish(service, 7)
+        await listed_when(service, lambda topic: not topic.backlog)
+        clock.jump(3_600_000)
+        problems = (await ask(service, "problems")).problems
+        assert [it.queue for it in problems if it.kind == "subscription_unused"] == [MAIL]
