@@ -48,6 +48,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "workflows": Entry("workflows", "List live and ended workflows"),
         "get": Entry("get", "Show a job, workflow or task, by id or key"),
+        "why": Entry("why", "Explain why a queue or a shared limit is not faster"),
         "history": Entry("history", "Search the jobs that have ended"),
         "trace": Entry("trace", "List the live and ended jobs that have a header"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),

@@ -416,6 +416,14 @@ _ALL: Final = (
         "Get the throughput of the last hour",
     ),
     VerbSpec(
+        "bottlenecks",
+        "GET",
+        "/v1/bottlenecks",
+        diagnosis.BottlenecksRequest,
+        diagnosis.BottlenecksReply,
+        "Explain why a queue or a shared limit is not faster",
+    ),
+    VerbSpec(
         "durations",
         "GET",
         "/v1/durations",

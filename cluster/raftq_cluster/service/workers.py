@@ -7,9 +7,8 @@ has ended only if its last open wait was cancelled, because after a task or a ti
 A raftq worker without a free slot still shows that it is alive: it waits with a claim for 0 tasks. Other busy clients
 make no claims, so only the tasks that they hold show that they are alive.
 
-A worker asks for as many tasks as it has free slots. So it has slots to spare if its last claim got fewer tasks than it
-asked for, or while it asks for at least half as many as it ever did. A smaller open claim proves nothing, because a
-worker that is fully used always has one for the slots that have just become free.
+A worker asks for as many tasks as it has free slots. So it has slots to spare if its claims have to wait, or get fewer
+tasks than they ask for. An open claim alone proves nothing: a fully used worker has one whenever a task has just ended.
 
 Nodes exchange their lists of workers. Each node also relays the ended workers of the other nodes, because a node
 loses its own list when it restarts.
@@ -53,36 +52,36 @@ NEXT_CLAIM_MS: Final = 1_000  # a worker with free slots claims again within thi
 class Wait:
     """A claim that waits for tasks, or has waited."""
 
-    __slots__ = ("closed_ms", "is_busy", "is_short", "limit", "queues")
+    __slots__ = ("closed_ms", "follows_unfilled", "has_waited", "is_busy", "is_short", "queues")
 
-    def __init__(self, queues: tuple[str, ...], limit: int) -> None:
+    def __init__(self, queues: tuple[str, ...], *, is_busy: bool) -> None:
         self.queues = queues
-        self.limit = limit
-        # Whether the claim got fewer tasks than it asked for. While it is open, whether the previous claim did.
-        self.is_short = False
+        self.has_waited = False  # whether it found no task at first
+        self.is_short = False  # whether it got some tasks, but fewer than it asked for
+        self.follows_unfilled = False  # whether either was true of the worker's previous claim
         # True for a keep-alive: a claim for 0 tasks, with which a worker without a free slot shows that it is alive.
-        self.is_busy = not limit
+        self.is_busy = is_busy
         self.closed_ms: int | None = None  # None while the wait is open
 
 
 class _Worker:
     """What this node knows about one worker."""
 
-    __slots__ = ("ended_ms", "max_limit", "since_ms", "waits")
+    __slots__ = ("ended_ms", "since_ms", "waits")
 
     def __init__(self, since_ms: int) -> None:
         self.since_ms = since_ms  # when it was first seen
         self.waits: list[Wait] = []  # newest first
         self.ended_ms = 0  # 0 if it has not ended
-        self.max_limit = 0  # the most tasks that it has asked for
 
     def has_free_slots(self, now_ms: int) -> bool:
-        for wait in self.waits:
-            if not wait.is_busy and wait.closed_ms is None:
-                return wait.is_short or 2 * wait.limit >= self.max_limit
-            if not wait.is_busy:
-                return wait.is_short and now_ms - (wait.closed_ms or 0) < NEXT_CLAIM_MS
-        return False
+        """Judge by the worker's latest claim whether it has slots to spare."""
+        wait = next((wait for wait in self.waits if not wait.is_busy), None)
+        if wait is None:
+            return False
+        if wait.closed_ms is None:
+            return wait.has_waited or wait.follows_unfilled
+        return wait.is_short and now_ms - wait.closed_ms < NEXT_CLAIM_MS
 
 
 class Workers:
@@ -103,27 +102,26 @@ class Workers:
         self._refreshed_ms = 0  # when ``_since_elsewhere`` was last rebuilt
         self._incomplete_until_ms = 0
 
-    def begin(self, name: str, queues: tuple[str, ...], *, limit: int, tenant: str) -> Wait:
+    def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool, tenant: str) -> Wait:
         """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
 
         The new wait replaces the worker's earlier wait for the same queues. That holds even if the earlier wait is
         still open, because it may be left over from a dead connection.
 
-        A busy worker's keep-alive claim (``limit`` 0) and a real claim are tracked separately. The worker counts as
+        A busy worker's keep-alive claim (``is_busy``) and a real claim are tracked separately. The worker counts as
         ended only when both have closed.
         """
         worker = self._known.entries.get((tenant, name))
         if worker is None or worker.ended_ms:
             worker = _Worker(self._first_seen_ms(name, worker))
-        wait = Wait(queues, limit)
+        wait = Wait(queues, is_busy=is_busy)
         waits = [wait]
         for old in worker.waits:
-            if old.queues == queues and old.is_busy == wait.is_busy:
-                wait.is_short = old.is_short
+            if old.queues == queues and old.is_busy == is_busy:
+                wait.follows_unfilled = old.has_waited or old.is_short
             elif len(waits) < MAX_CLAIMS:
                 waits.append(old)
         worker.waits = waits
-        worker.max_limit = max(worker.max_limit, limit)
         names = max(_NAMES_PER_WORKER, sum([len(known.queues) for known in worker.waits]))
         for evicted in self._known.put((tenant, name), worker, names).values():
             if any(old.closed_ms is None for old in evicted.waits):

@@ -203,6 +203,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "problems": (sees({}),),
     "workers": (sees({}),),
     "series": (sees({"queue": "Q"}), sees({})),
+    "bottlenecks": (sees({"exact": ["Q"]}),),
     "durations": (sees({}), sees({"exact": ["Q"]})),
     "settings": (sees({}, "read|admin"),),
     "time": (Rule({}),),

@@ -14,7 +14,7 @@ from raftq.cli.subcommands import move_prefix, verify
 from raftq.cli.subcommands import top as top_verb
 from raftq.cli.subcommands.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired, Unavailable
-from raftq.wire.diagnosis import Problem, Worker
+from raftq.wire.diagnosis import Bottleneck, Problem, Worker
 from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply
 from raftq.wire.groups import Group
 from raftq.wire.jobs import JobCounts
@@ -504,6 +504,7 @@ def test_top_shows_largest_queue_first_with_rate():
                 name="a",
                 waited_ms=Percentiles(tasks=9, p50=4, p95=1_216, p99=90_000),
                 ran_ms=None,
+                started_per_s=2.5,
             )
         ],
     )
@@ -512,9 +513,26 @@ def test_top_shows_largest_queue_first_with_rate():
     assert ran.out.endswith("\n")
     last = ran.out.splitlines()[-2:]
     assert last[0].split()[0] == "a"
-    assert last[0].split()[-7:] == ["4ms", "1.2s", "1m30s", "-", "-", "-", "+5.0"]
+    assert last[0].split()[-8:] == ["4ms", "1.2s", "1m30s", "-", "-", "-", "2.5", "+5.0"]
     assert last[1].split()[-1] == "+0.0"
     assert client.asked("queues")[0]["sort"] == "tasks"  # of very many queues, it gets a part
+
+
+LIMIT = Bottleneck(
+    name="/m/api", shared=True, uses="", members=["/m/a"], ready=7, running=2, started_per_s=19.6,
+    code="snoozed", text="it is snoozed (\x1b[2J)", do="wait",
+)  # fmt: skip
+
+
+def test_why_shows_throughput_and_cause() -> None:
+    ran = invoke(RecordingClient(bottlenecks=[LIMIT]), "why", "/m/api", "-o", "table")
+    assert "starts    19.6 per second\nwhy       it is snoozed" in ran.out
+    assert "\x1b" not in ran.out
+
+
+def test_why_fails_for_queue_that_the_token_may_not_read() -> None:
+    ran = invoke(RecordingClient(bottlenecks=[LIMIT]), "why", "/m/api", "/m/b")
+    assert (bool(ran.code), "read on /m/b" in ran.err) == (True, True)
 
 
 @pytest.mark.parametrize("verb", ["top", "tail"])

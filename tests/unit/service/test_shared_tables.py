@@ -1,5 +1,7 @@
 """The node's tables of workers and statistics are bounded, and evict their least recently used entries."""
 
+from msgspec import msgpack
+
 from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core import events as ev
@@ -12,7 +14,7 @@ NOW_MS = 1_700_000_000_000
 
 def workers_with_shop(*elsewhere: WorkerStatus) -> Workers:
     workers = Workers(lambda: NOW_MS, lambda: elsewhere)
-    workers.begin("mailer", ("/shop/mail",), limit=1, tenant="shop")
+    workers.begin("mailer", ("/shop/mail",), is_busy=False, tenant="shop")
     return workers
 
 
@@ -24,7 +26,7 @@ def test_workers_lists_the_newest_up_to_max_names() -> None:
     workers = workers_with_shop(WorkerStatus("ended", 0, 0, ("/shop/sms",), NOW_MS))
     for number in range(6):
         queues = tuple(f"/blog/{number}/{name}" for name in range(1_000))
-        workers.begin(f"blog-{number}", queues, limit=1, tenant="blog")
+        workers.begin(f"blog-{number}", queues, is_busy=False, tenant="blog")
     assert [it.name for it in workers.statuses()] == [f"blog-{n}" for n in range(5, 0, -1)]
     assert "incomplete" in next(workers.warnings())
     assert sum(len(it.queues) for it in workers.statuses()) <= MAX_NAMES
@@ -33,9 +35,9 @@ def test_workers_lists_the_newest_up_to_max_names() -> None:
 def test_workers_evicts_the_least_recently_active() -> None:
     workers = workers_with_shop()
     for number in range(MAX_WORKERS + 5):
-        workers.begin(f"blog-{number}", ("/blog/a",), limit=1, tenant="blog")
+        workers.begin(f"blog-{number}", ("/blog/a",), is_busy=False, tenant="blog")
         if number == 10:
-            workers.begin("mailer", ("/shop/mail",), limit=1, tenant="shop")
+            workers.begin("mailer", ("/shop/mail",), is_busy=False, tenant="shop")
     assert (of_shop(workers), len(workers.statuses())) == ([("/shop/mail",)], MAX_WORKERS)
     assert "incomplete" in next(workers.warnings())
 
@@ -49,7 +51,7 @@ def test_workers_lists_those_that_ended_last() -> None:
 def test_workers_publishes_2000_workers_with_one_copy_of_their_queues() -> None:
     workers, queues = workers_with_shop(), tuple(f"/shop/{number}" for number in range(40))
     for number in range(1_999):
-        workers.begin(f"worker-{number}", queues, limit=1, tenant="shop")
+        workers.begin(f"worker-{number}", queues, is_busy=False, tenant="shop")
     data = encode_workers(workers.statuses())
     assert list(decode_workers(data)) == workers.statuses()
     assert (len(workers.statuses()), data.count(b"/shop/39"), [*workers.warnings()]) == (
@@ -62,7 +64,7 @@ def test_workers_publishes_2000_workers_with_one_copy_of_their_queues() -> None:
 def test_workers_keeps_worker_whose_name_another_token_uses() -> None:
     workers = workers_with_shop()
     for number in range(20):
-        workers.begin("mailer", (f"/blog/{number}",), limit=1, tenant="blog")
+        workers.begin("mailer", (f"/blog/{number}",), is_busy=False, tenant="blog")
     assert of_shop(workers) == [("/shop/mail",)]
 
 
@@ -77,3 +79,10 @@ def test_statistics_evict_the_least_recently_used_queue() -> None:
     durations = work.durations((len(names), 1))
     assert len(durations.report(NOW_MS, "/shop/mail".__eq__, 1)) == 1
     assert ("/shop/mail" in work.histories, len(work.histories)) == (True, MAX_QUEUES)
+
+
+def test_encode_workers_keeps_free_slots_in_rows_that_earlier_nodes_can_read() -> None:
+    workers = [WorkerStatus(name, 0, 0, (f"/{name}",), 0, name == "a") for name in "ab"]
+    assert list(decode_workers(encode_workers(workers))) == workers
+    sets, rows = msgpack.decode(encode_workers(workers))
+    assert [sets[position] for _, _, _, position, _ in rows] == [["/a"], ["/b"]]

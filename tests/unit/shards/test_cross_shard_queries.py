@@ -66,3 +66,17 @@ async def test_query_too_large_to_forward_is_not_retryable(monkeypatch):
         with pytest.raises(Refusal) as refused:
             await shards["main"].read(by_id(*[f"task-{number}" for number in range(200)]))
         assert refused.value.code == "too_large"
+
+
+async def test_bottlenecks_come_from_the_shard_that_owns_each_name():
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        for name in ("/mail/smtp", "/shop/bank"):
+            await client.configure(name, shared=True, paused=True)
+        await put(shards["mail"], ("/mail/out", "a"))
+        limits = await client.diagnostics.bottlenecks()
+        assert [it.name for it in limits] == ["/mail/smtp", "/shop/bank"]
+        found = await client.diagnostics.bottlenecks("/mail/out", "/shop/bank")
+        assert [(it.name, it.code) for it in found] == [
+            ("/mail/out", "no_worker"),
+            ("/shop/bank", "paused"),
+        ]

@@ -24,6 +24,7 @@ from raftq_cluster.service.api import ServiceApi
 
 # A rate counts as reached from this share on. With a burst of 1, every delay of a claim is lost time.
 REACHED: Final = 0.8
+NO_TASKS: Final = "it has no tasks"
 
 
 async def find_bottlenecks(service: ServiceApi, request: BottlenecksRequest) -> list[Bottleneck]:
@@ -110,6 +111,8 @@ class _Finder:
         workers = await reasons.worker_reason(service, queue, now_ms)
         if workers.code == "no_worker":  # even if other members use up a shared limit
             return workers
+        if workers.code == "busy" and queue.claimed:
+            workers.text = f"all slots are busy: {workers.text}"
         if queue.rate and self._is_reached(queue.rate, [queue.name]):
             return reasons.rate_reason(queue)
         queue = queue._replace(limit_wait=queue.limit_wait or self._reached_rate_of(queue.uses))
@@ -131,7 +134,7 @@ class _Finder:
 def _idle_reason(queues: Sequence[QueueStats]) -> Reason:
     delayed = sum(queue.delayed for queue in queues)
     retrying = sum(queue.retrying for queue in queues)
-    text = "no task is waiting to start" if queues else "it has no tasks"
+    text = "no task is waiting to start" if queues else NO_TASKS
     if delayed:
         text += f"; not due yet: {delayed:,}, of which waiting for a retry: {retrying:,}"
     return Reason(code="idle", text=text)

@@ -11,6 +11,7 @@ from raftq.wire import diagnosis, events
 from raftq.wire.events import SeriesReply
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.apis import shard_rules as rules
+from raftq_cluster.apis.diagnostics.bottlenecks import NO_TASKS, find_bottlenecks
 from raftq_cluster.apis.diagnostics.failure_causes import explain, failure_documents
 from raftq_cluster.apis.diagnostics.problems import find_problems, urgency
 from raftq_cluster.apis.diagnostics.waiting_reasons import reason_of
@@ -23,7 +24,7 @@ from raftq_cluster.apis.workflows import listing as workflow_listing
 from raftq_cluster.core import queries
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
-from raftq_cluster.service.checks.names import check_id
+from raftq_cluster.service.checks.names import check_id, check_queue
 from raftq_cluster.service.events.view import parse_cursor
 
 
@@ -83,6 +84,13 @@ async def _problems(service: ServiceApi, document: diagnosis.ProblemsRequest) ->
     return index, diagnosis.ProblemsReply(problems=problems)
 
 
+async def _bottlenecks(service: ServiceApi, document: diagnosis.BottlenecksRequest) -> Result:
+    for name in document.exact or ():
+        check_queue(name)
+    rows, more = cut(await find_bottlenecks(service, document), document.limit)
+    return service.cluster().index, diagnosis.BottlenecksReply(bottlenecks=list(rows), more=more)
+
+
 async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest) -> Result:
     items = [
         convert({"node": node, **worker._asdict()}, diagnosis.Worker)
@@ -114,6 +122,25 @@ def _merge_series(_request: Any, replies: Sequence[SeriesReply]) -> SeriesReply:
     )
 
 
+def _merge_bottlenecks(
+    request: diagnosis.BottlenecksRequest, replies: Sequence[diagnosis.BottlenecksReply]
+) -> Any:
+    """Keep one answer for each name. A shard that does not own a name answers as for an unused queue."""
+    rows = [row for reply in replies for row in reply.bottlenecks]
+    rows.sort(
+        key=lambda row: (
+            row.name,
+            row.shared,
+            row.uses,
+            row.text != NO_TASKS,
+            row.started_per_s or 0,
+        )
+    )
+    return rules.cut(
+        replies, "bottlenecks", list({row.name: row for row in rows}.values()), request.limit
+    )
+
+
 def diagnostic_verbs(call: Call) -> tuple[Verb, ...]:
     """Return the rows of the table of verbs."""
     return (
@@ -125,6 +152,7 @@ def diagnostic_verbs(call: Call) -> tuple[Verb, ...]:
         ),
         AsyncVerb("failure", _failure, Forward(by_queue="queue")),
         AsyncVerb("problems", _problems, Forward(merge=_merge_problems, may_be_partial=True)),
+        AsyncVerb("bottlenecks", _bottlenecks, Forward(merge=_merge_bottlenecks)),
         AsyncVerb("workers", _workers, Forward(merge=_merge_workers)),
         AsyncVerb("series", _series, Forward(by_queue="queue", merge=_merge_series)),
         AsyncVerb("durations", _durations, Forward(merge=_merge_durations)),

@@ -525,10 +525,10 @@ def _free_slots_reason(queue: QueueStats) -> Reason:
 
     A worker has one claim open at a time. If limits let that claim take few tasks, its round trip bounds the rate.
     """
-    text = f"a worker of {queue.name} has free slots, and its next claim can take a task"
-    do = "more slots would stay unused; if tasks keep waiting, start another worker process"
+    text = f"a worker of {queue.name} has free slots, so tasks wait only for its next claim"
+    do = "if they keep waiting, start another worker process"
     if owner := queue.name if queue.rate or queue.rate_per_group else queue.uses:
-        do += f", or let a claim take more under a rate limit: {settings_command('set', owner, '--burst NUMBER')}"
+        do += f", or let a rate allow bursts: {settings_command('set', owner, '--burst NUMBER')}"
     return Reason(code="free_slots", text=text, do=do)
 
 

@@ -458,6 +458,25 @@ EXAMPLES: Final[dict[str, Example]] = {
             "task": "",
         },
     ),
+    "bottlenecks": Example(
+        {"exact": ["/mail/out"]},
+        {
+            "bottlenecks": [
+                {
+                    "name": "/mail/out",
+                    "shared": False,
+                    "uses": "/mail/smtp",
+                    "members": [],
+                    "ready": 812,
+                    "running": 3,
+                    "started_per_s": 19.6,
+                    "code": "rate",
+                    "text": "the shared limit /mail/smtp has reached its rate of 20/s",
+                    "do": "to raise the limit: raftq queues set /mail/smtp --rate NUMBER/s",
+                }
+            ]
+        },
+    ),
     "series": Example(
         {"queue": "/mail/out"},
         {

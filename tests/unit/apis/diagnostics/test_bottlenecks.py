@@ -28,10 +28,10 @@ class Node:
         self.backend = HeldBackend()
         self.service = Service(self.backend)
 
-    async def poll(self, queue: str, slots: int) -> list[Any]:
+    async def poll(self, *queues: str, slots: int) -> list[Any]:
         """Claim as a worker with this many free slots does."""
-        request = claim(queue, claimant="w", limit=slots, lease_ms=HOUR_MS)
-        return list((await self.service.wait_claim(request, 60_000))[1].tasks)
+        request = claim(*queues, claimant="w", limit=slots, lease_ms=HOUR_MS)
+        return list((await self.service.wait_claim(request, 1_000))[1].tasks)
 
     async def share(self, **settings: Any) -> None:
         members = [configure(name, uses="/m/api") for name in ("/m/a", "/m/b")]
@@ -140,3 +140,56 @@ async def test_problems_report_hung_tasks_once_for_the_limit(node: Node) -> None
         "/m/api",
         True,
     )
+
+
+async def test_bottlenecks_name_rate_that_is_achieved_even_while_a_token_is_due(node: Node) -> None:
+    await node.share(rate="2/s")
+    for _ in range(24):
+        await node.poll("/m/a", "/m/b", slots=1)
+        node.backend.clock_ms += 500
+    rows = (await ask(node.service, "bottlenecks", exact=["/m/api", "/m/a"])).bottlenecks
+    assert [row.code for row in rows] == ["rate", "rate"]
+    assert (rows[1].started_per_s, rows[1].running) == (2, 24)
+    assert (rows[0].uses, rows[1].members) == ("/m/api", ["/m/a", "/m/b"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "slots", "code"),
+    [
+        ({"paused": True}, 0, "paused"),
+        ({}, 0, "no_worker"),
+        ({}, 4, "busy"),
+        ({}, 50, "idle"),
+        ({"max_running": 2}, 4, "max_running"),
+        ({"max_running_per_group": 2}, 4, "max_running_per_group"),
+        ({"rate": "1/h"}, 4, "rate"),
+    ],
+)
+@pytest.mark.parametrize("name", ["/m/api", "/m/a"])
+async def test_bottlenecks_name_what_binds(
+    node: Node, name: str, settings: Any, slots: int, code: str
+) -> None:
+    await node.service.run([configure("/m/api", shared=True), configure("/m/a", uses="/m/api")])
+    own = {"uses": "/m/api"} if name == "/m/a" else {"shared": True}
+    await node.service.run([configure(name, **own, **settings)])
+    if slots:
+        await node.poll("/m/a", slots=slots)
+    (row,) = (await ask(node.service, "bottlenecks", exact=[name])).bottlenecks
+    assert row.code == code
+
+
+async def test_bottlenecks_name_only_what_the_token_may_read(node: Node) -> None:
+    await node.share()
+    (row,) = (await ask(node.reader_of("/m/api"), "bottlenecks")).bottlenecks
+    assert (row.ready, row.members, row.code) == (100, [], "hidden")
+    assert (await ask(node.reader_of("/m/a"), "bottlenecks")).bottlenecks == []
+
+
+async def test_started_per_s_leaves_out_the_time_before_a_snapshot(node: Node) -> None:
+    node.backend.clock_ms += 60_000 - node.backend.clock_ms % 1_000
+    node.service.shared.feed.restarted_at = node.backend.clock_ms
+    statistics = node.service.events().statistics()
+    assert statistics.started_per_s(["/m/a"]) is None
+    await node.poll("/m/a", slots=6)
+    node.backend.clock_ms += 2_000
+    assert statistics.started_per_s(["/m/a"]) == 3
