@@ -9,7 +9,7 @@ import { read } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
 import { durationOf, gapNotices, headlineOf, recordsOrNone, searchHistory, stateMark } from '../lib/history.js'
 import { chartsNote, historyCharts, HOUR, loadCharts } from '../lib/charts/history-charts.js'
-import { historyPage, recordPage } from '../lib/navigation/routes.js'
+import { historyPage, isHeaderFilter, recordPage, tracePage } from '../lib/navigation/routes.js'
 import { workflowsByKey, workflowTable } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
 
@@ -110,7 +110,7 @@ class History extends Page {
   }
 
   view({ records, next, gaps, charts, live }) {
-    const { since, until, state } = this.filters
+    const { since, until, state, text = '' } = this.filters
     const isFiltered = Object.keys(this.filters).length > 0
     const found = foundText(records.length, 'job', next)
     return html`
@@ -119,7 +119,9 @@ class History extends Page {
         message: html`${isFiltered
           && html`<b>${found}${live.length > 0 && `, and ${exact(live.length)} in progress`}.</b>`}
           Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
-          <a href="workflows.html">Workflows</a>.`,
+          <a href="workflows.html">Workflows</a>.
+          ${isHeaderFilter(text)
+            && html`<a href="${tracePage({ header: text })}">Find jobs with the header ${text}</a>.`}`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
       })}
       ${this.searchForm()}

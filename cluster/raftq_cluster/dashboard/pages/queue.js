@@ -1,4 +1,4 @@
-// Queue: throughput, latency, tasks, settings and actions.
+// Queue: throughput, latency, tasks, settings and actions. A shared limit has a shorter form of this page.
 import { html } from '../lib/html.js'
 import {
   ago, count, exact, exactDuration, formatDuration, formatElapsed, line, parseError, shellQuote, tasks, valuePreview,
@@ -7,13 +7,16 @@ import {
 import { state } from '../lib/icons.js'
 import { button, empty, groupFilter, inGroup, pageHeader, pager, table, waitReason } from '../lib/components.js'
 import { requeueTasks } from '../lib/actions/bulk.js'
-import { addTask, changeGroup, editSettings, pauseQueue, resumeQueue, settingsFor } from '../lib/actions/queue-actions.js'
+import {
+  addTask, changeGroup, editSettings, ownSettings, pauseQueue, resumeQueue, settingsFor,
+} from '../lib/actions/queue-actions.js'
 import '../lib/charts/chart.js'
 import { get, read, SHORT_VALUES } from '../lib/api.js'
 import { series as seriesOf } from '../lib/charts/series.js'
 import { now, queueOf } from '../lib/cluster.js'
 import { requeuePermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
+import { bottlenecksOf, bottleneckTable, throughput } from '../lib/limits.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
 import { eventsPage, failedPage, queuePage, taskPage, workflowsPage } from '../lib/navigation/routes.js'
 import { listWorkflows, workflowTable } from '../lib/workflows/workflow-list.js'
@@ -90,7 +93,7 @@ const storedWith = (tab, stats) => Object.keys(STATES)
   .filter((each) => STATES[each].of(stats.name).queue === STATES[tab].of(stats.name).queue)
   .reduce((sum, each) => sum + (stats[each] ?? 0), 0)
 
-// Why the queue's first task is waiting. Ready tasks are listed first.
+// Why the queue's first task is waiting, for a queue without ready tasks.
 async function reasonIn(queue) {
   const { tasks: [first] } = await read('/v1/tasks', { queue, limit: 1, omit_values: true })
   try {
@@ -151,6 +154,21 @@ const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
 const changed = ({ kind, queue, by, at }, name) => html`
   ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
 
+const settingText = ({ name, kind }, value) => (name === 'uses'
+  ? html`<a href="${queuePage(value)}">${value}</a>`
+  : (FORMATTERS[kind] ?? String)(value))
+
+function settingList(name, settings, order) {
+  const own = ownSettings(name, settings)
+  return html`<dl class="details">${settingsFor(name, own.shared).map((setting) => {
+    const found = settingOf(name, setting.name, own.shared ? [own] : settings) // a limit inherits nothing
+    return (found || setting.name === 'order') && html`
+      <dt title="${setting.effect}">${setting.title}</dt>
+      <dd>${settingText(setting, found?.value ?? (order || 'default'))}
+      ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
+  })}</dl>`
+}
+
 class Queue extends Page {
   query = ''
   name = baseQueue(this.params.get('name') ?? '')
@@ -192,6 +210,8 @@ class Queue extends Page {
   async load() {
     const { name } = this
     const { stats, settings } = await queueOf(name)
+    const [why] = await bottlenecksOf([name])
+    if (why?.shared) return this.loadLimit(why, settings)
     const hasGrown = !this.isCached && stats.waiting > this.data?.stats.waiting
     const states = Object.keys(STATES)
     const named = states.find((each) => each === this.params.get('state'))
@@ -202,16 +222,56 @@ class Queue extends Page {
       seriesOf(name),
       get('/v1/durations', { exact: name }),
       changesOf(name),
-      reasonIn(name),
+      !stats.waiting && stats.blocked ? reasonIn(name) : null,
       read('/v1/groups', { queue: name, limit: GROUPS }),
     ])
     return {
-      stats, hasGrown, tab, query, list, next, reason, groups, settings, series,
+      stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series,
       durations: durations.queues[0], change: changes.at(-1),
     }
   }
 
-  view({ stats, hasGrown, tab, query, list, next, reason, groups, settings, series, durations, change }) {
+  async loadLimit(why, settings) {
+    const members = why.members.length ? await bottlenecksOf(why.members) : []
+    const stats = { name: this.name, waiting: why.ready, running: why.running }
+    return { why, members, settings, stats }
+  }
+
+  limitView({ why, members, settings }) {
+    const { name } = this
+    const requires = `admin:${name}`
+    // The node also advises this command during a snooze of the whole limit.
+    const isStopped = why.do.endsWith(line('raftq queues resume', [name])) || ownSettings(name, settings).paused
+    return html`
+      ${pageHeader({
+        breadcrumb: html`<a href="queues.html">Queues</a>`,
+        title: name,
+        message: html`Shared limit: <b>${count(why.running)} running, ${count(why.ready)} waiting</b>.
+          ${throughput(why)} Why not faster: ${waitReason(why)}`,
+        actions: [
+          isStopped
+            ? button('resume', 'Resume', { key: 'p', requires })
+            : button('pause', 'Pause', { key: 'p', requires }),
+          button('editSettings', 'Settings', { requires }),
+        ],
+      })}
+      <div class="two">
+        <section class="section" aria-label="Queues">${members.length
+          ? bottleneckTable('Queue', members)
+          : empty('No queue that you may read uses this limit', 'A queue joins it with its setting “Uses”.')}
+        </section>
+        <aside class="section" aria-label="Settings">
+          <h2>Settings</h2>
+          ${settingList(name, settings)}
+          <h3>CLI equivalent</h3>
+          <rq-command line="${line('raftq why', [name])}"></rq-command>
+        </aside>
+      </div>`
+  }
+
+  view(data) { return data.why?.shared ? this.limitView(data) : this.queueView(data) }
+
+  queueView({ stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series, durations, change }) {
     const { name, group, cursor } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
@@ -221,7 +281,7 @@ class Queue extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
         title: name,
-        message: summary(stats, series, reason, hasGrown),
+        message: summary(stats, series, reason ?? why, hasGrown),
         actions: [
           tab === 'failed' && stats.failed > 0 &&
             button('requeue', group ? 'Requeue group' : `Requeue ${exact(stats.failed)}`,
@@ -272,13 +332,7 @@ class Queue extends Page {
           ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
           ${durations && timings(durations)}
           <h2>Settings</h2>
-          <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {
-            const found = settingOf(name, key, settings)
-            return (found || key === 'order') && html`
-              <dt title="${effect}">${title}</dt><dd>${
-                (FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'default'))}
-              ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
-          })}</dl>
+          ${settingList(name, settings, stats.order)}
           ${change && html`<p class="note foot">${changed(change, name)}</p>`}
           <h3>CLI equivalent</h3>
           <rq-command line="${group
@@ -288,7 +342,9 @@ class Queue extends Page {
       </div>`
   }
 
-  afterRender() { this.querySelector('rq-chart').series = this.data.series }
+  afterRender() {
+    if (this.data.series) this.querySelector('rq-chart').series = this.data.series
+  }
 }
 
 // hasGrown: whether more tasks wait than at the previous refresh. The last minute's sums alone would also call a
@@ -299,7 +355,8 @@ function summary(stats, series, reason, hasGrown) {
   if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
   if (!stats.waiting) return retrying || 'No backlog.'
   const latency = formatDuration(now() - stats.oldest)
-  const waits = html`The oldest task has waited <b>${latency}</b>${reason ? html`: ${waitReason(reason)}` : '.'}`
+  const waits = html`${reason && throughput(reason)} The oldest task has waited <b>${latency}</b>${
+    reason ? html`: ${waitReason(reason)}` : '.'}`
   if (stats.claimable < stats.waiting) {
     return html`Free workers could start <b>${count(stats.claimable)} of ${
       count(stats.waiting)}</b> waiting tasks. ${waits}`
@@ -307,10 +364,10 @@ function summary(stats, series, reason, hasGrown) {
   const recent = (values) => values.slice(-60_000 / series.step).reduce((sum, n) => sum + n, 0)
   const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent)
   const fail = failed > 0 && `, ${count(failed)} failed`
-  const throughput = html`${count(done)} completed${fail} per minute.`
+  const ended = html`${count(done)} completed${fail} per minute.`
   return hasGrown && added > 1.1 * (done + failed)
-    ? html`Backlog is growing: <b>${count(added)} inserted, ${throughput}</b> ${waits}`
-    : html`${done + failed > 0 && throughput} ${waits}`
+    ? html`Backlog is growing: <b>${count(added)} inserted, ${ended}</b> ${waits}`
+    : waits
 }
 
 customElements.define('rq-queue', Queue)

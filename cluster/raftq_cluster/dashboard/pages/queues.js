@@ -1,10 +1,11 @@
-// Queues: backlog, latency and failures. Rows keep their order until the user sorts again.
+// Queues: backlog, latency and failures, and the shared limits. Rows keep their order until the user sorts again.
 import { html } from '../lib/html.js'
 import { count, exact, formatDuration, formatElapsed, waiting } from '../lib/format.js'
 import { icon, queue, state } from '../lib/icons.js'
 import { empty, filter, pageHeader, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { completeRows, now, queueList, queues } from '../lib/cluster.js'
+import { limitsSection, sharedLimits } from '../lib/limits.js'
 import { rowOf } from '../lib/model.js'
 import { queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
@@ -63,12 +64,13 @@ class Queues extends Page {
 
   async load() {
     if (this.isCached) this.positions = null
-    const list = await this.found()
+    const [list, limits] = await Promise.all([this.found(), sharedLimits()])
     const shown = await completeRows(this.sorted(list).slice(0, MAX_ROWS))
     const measured = shown.length > 0 && await get('/v1/durations', { exact: shown.map(({ name }) => name) })
     const times = measured ? measured.queues.filter(({ ran_ms: ran }) => ran) : []
     const rows = new Map(shown.map((each) => [each.name, each]))
     return {
+      limits,
       list: list.map((each) => rows.get(each.name) ?? each),
       ran: new Map(times.map(({ name, ran_ms: { p95 } }) => [name, p95])),
     }
@@ -121,7 +123,7 @@ class Queues extends Page {
     ])
   }
 
-  view({ list, ran }) {
+  view({ list, ran, limits }) {
     const busiest = list.filter(({ claimable }) => claimable).sort((a, b) => b.claimable - a.claimable)[0]
     const found = this.sorted(list)
     const message = busiest
@@ -133,14 +135,15 @@ class Queues extends Page {
         title: 'Queues',
         message: html`<b>${queueList.isTruncated && 'At least '}${exact(list.length)} ${
           list.length === 1 ? 'queue' : 'queues'}.</b> ${message}`,
-        actions: html`<a class="button" href="events.html">Events</a>`,
+        actions: html`<a class="button" href="topics.html">Topics</a><a class="button" href="events.html">Events</a>`,
       })}
       ${list.length === 0 ? gettingStarted : html`
         ${filter('Filter queues', 'Filter by name')}
         ${table('queues', this.columns, found.slice(0, this.rows).map(row(ran)))}
         <p class="note foot" aria-live="polite">${found.length
           ? `${Math.min(found.length, MAX_ROWS)} of ${exact(found.length)} queues`
-          : `No queues match “${this.query}”. A queue is created by its first task.`}</p>`}`
+          : `No queues match “${this.query}”. A queue is created by its first task.`}</p>`}
+      <div>${limitsSection(limits)}</div>`
   }
 }
 

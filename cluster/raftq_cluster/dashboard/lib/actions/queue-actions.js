@@ -6,9 +6,12 @@ import { durationIn, field, textIn, valueField, valueIn, valueTextIn } from './f
 import { settingOf } from '../model.js'
 import { SETTINGS } from '../queue-settings.js'
 
+const OF_LIMITS = ['paused', 'max_running', 'rate', 'max_running_per_group', 'rate_per_group', 'burst', 'shared']
+
 // Only SQS queues, /sqs/NAME, have a retention.
-export const settingsFor = (name) =>
-  SETTINGS.filter((each) => each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name))
+export const settingsFor = (name, isLimit) => SETTINGS.filter((each) => (isLimit
+  ? OF_LIMITS.includes(each.name)
+  : each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name)))
 
 // An undefined field is removed; omitted fields are unchanged.
 const configure = (write, pattern, fields) =>
@@ -34,7 +37,7 @@ export const resumeQueue = (name) => ({
   async run({ write }) {
     const { settings } = await read('/v1/settings')
     const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
-    await configure(write, name, { paused: above?.value ? false : undefined })
+    await configure(write, name, { paused: above?.value && !ownSettings(name, settings).shared ? false : undefined })
     return `${name} resumed`
   },
 })
@@ -65,7 +68,7 @@ export const addTask = (queue, example) => ({
   },
 })
 
-const ownSettings = (name, settings) => settings.find(({ pattern }) => pattern === name) ?? {}
+export const ownSettings = (name, settings) => settings.find(({ pattern }) => pattern === name) ?? {}
 
 // A setting in the CLI's syntax; '' if it is not set.
 function settingText({ name }, own) {
@@ -79,28 +82,34 @@ function settingIn(form, { name, kind }) {
   if (!text) return undefined
   if (kind === 'retention' && text === 'off') return 0
   if (name.endsWith('_ms')) return durationIn(form, name)
+  if (kind === 'switch') return text === 'true'
   if (kind !== 'count') return text
   if (!/^[1-9]\d*$/.test(text)) throw refusal('enter a whole number above 0, or leave it empty', name)
   return Number(text)
 }
 
-const settingField = ({ name, title, choices, effect }, text) => (choices.length ? html`
-  <label class="field">${title}<select name="${name}">${['', ...choices].map((option) => html`
-    <option ${text === option && html`selected`}>${option}</option>`)}
-  </select></label>` : field(title, name, text, effect))
+function settingField({ name, title, kind, choices, effect }, text) {
+  const options = kind === 'switch' ? ['true', 'false'] : choices
+  return options.length ? html`
+    <label class="field">${title}<select name="${name}">${['', ...options].map((option) => html`
+      <option ${text === option && html`selected`}>${option}</option>`)}
+    </select></label>` : field(title, name, text, effect)
+}
 
 // It changes only the settings that the user has edited, and only if they still have the values that were shown.
 export function editSettings(queue, settings) {
   const own = ownSettings(queue, settings)
   // Pausing has its own button, and code sets batch_per_group.
-  const shown = settingsFor(queue).filter(({ kind }) => kind !== 'switch')
+  const shown = settingsFor(queue, own.shared).filter(({ name, kind }) => kind !== 'switch' || name === 'shared')
   const editedIn = (form) => shown.filter((each) => textIn(form, each.name) !== settingText(each, own))
   const option = (form, { name, flag, kind }) =>
-    `${flag} ${shellQuote(textIn(form, name) || (kind === 'retention' ? 'inherit' : '0'))}`
+    `${flag} ${shellQuote(textIn(form, name) || ({ retention: 'inherit', switch: 'false' }[kind] ?? '0'))}`
   return {
     dialog: {
       title: `Settings for ${queue}`,
-      message: 'Empty fields inherit from a matching prefix, or use the default.',
+      message: own.shared
+        ? 'These limits apply to the sum of all queues that use them.'
+        : 'Empty fields inherit from a matching prefix, or use the default.',
       fields: shown.map((each) => settingField(each, settingText(each, own))),
       submit: 'Save',
     },

@@ -3,7 +3,7 @@
 import { html, render } from '../html.js'
 import { icon, queue } from '../icons.js'
 import { queues } from '../cluster.js'
-import { historyPage, PAGES, queuePage, taskPage } from './routes.js'
+import { historyPage, isHeaderFilter, PAGES, queuePage, taskPage, tracePage } from './routes.js'
 import { workflowPage, workflowsByKey } from '../workflows/workflow-list.js'
 
 const MAX_FOUND = 12
@@ -26,6 +26,7 @@ const KEYS = [
 const entry = (mark, text, target, shown = text) => ({ mark, text, shown, ...target })
 const entries = (names) => [
   ...PAGES.map(({ name, title, key, page }) => entry(name, title, { page, key: `g ${key}` })),
+  entry('right', 'Topics', { page: 'topics.html' }),
   entry('right', 'Permissions', { page: 'token.html' }),
   ...[...document.querySelectorAll('main .head .actions > button:enabled')].map((button) =>
     entry('right', button.textContent.trim(), { button, key: button.dataset.key })),
@@ -43,7 +44,7 @@ const keyList = () => html`
 
 const searchField = () => html`
   <input type="search" role="combobox" aria-expanded="true" aria-controls="found" aria-label="Search"
-    placeholder="Search queues, jobs, workflow keys, pages and actions" autocomplete="off">
+    placeholder="Search queues, jobs, keys, headers (order=123), pages and actions" autocomplete="off">
   <ul id="found" role="listbox" aria-label="Results"></ul>`
 
 const found = ({ mark, shown, key }, n, at) => html`
@@ -88,6 +89,8 @@ function search(dialog, first) {
     hits.push(...byKey.filter(({ text }) => wanted && text.startsWith(wanted)))
     const task = words.length === 1 && entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) })
     const jobs = entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) })
+    const traced = entry('history', `Find jobs with the header ${wanted}`, { page: tracePage({ header: wanted }) })
+    if (isHeaderFilter(wanted)) hits.push(traced)
     if (wanted) hits.push(...(GENERATED_ID.test(wanted) ? [task, jobs] : [jobs, task]).filter(Boolean))
     select(0)
   }

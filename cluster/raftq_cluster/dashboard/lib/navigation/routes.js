@@ -12,8 +12,8 @@ export const PAGES = [
 
 // The other pages, and their parent menu items.
 const PARENTS = {
-  queue: 'queues', task: 'queues', events: 'queues', error: 'failed',
-  record: 'history', schedule: 'schedules', token: '',
+  queue: 'queues', task: 'queues', events: 'queues', topics: 'queues', error: 'failed',
+  record: 'history', trace: 'history', schedule: 'schedules', token: '',
 }
 
 // The page for a URL; undefined for the sign-in page, which has no sidebar.
@@ -35,6 +35,8 @@ const filtered = (page) => (filters) => {
 }
 export const failedPage = filtered('failed.html')
 export const historyPage = filtered('history.html')
+export const tracePage = filtered('trace.html')
+export const isHeaderFilter = (text) => /^[^=\s]+=./.test(text)
 export const schedulesPage = filtered('schedules.html')
 export const schedulePage = ({ queue, key }) => filtered('schedule.html')({ queue, key })
 export const workflowsPage = filtered('workflows.html')

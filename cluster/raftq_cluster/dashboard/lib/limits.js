@@ -1,0 +1,31 @@
+// Shared limits, and the node's answer to why a queue or a limit is not faster (GET /v1/bottlenecks).
+import { html } from './html.js'
+import { count, exact } from './format.js'
+import { queue } from './icons.js'
+import { section, table } from './components.js'
+import { get } from './api.js'
+import { queuePage } from './navigation/routes.js'
+
+const MAX_LIMITS = 50
+
+export const bottlenecksOf = async (names) => (await get('/v1/bottlenecks', { exact: names })).bottlenecks
+export const sharedLimits = () => get('/v1/bottlenecks', { limit: MAX_LIMITS })
+
+export const throughput = ({ started_per_s: rate }) =>
+  rate !== null && html`Throughput: <b>${rate.toFixed(1)} starts per second</b>.`
+
+const row = ({ name, ready, running, started_per_s: rate, text }) => html`
+  <tr>
+    <td class="name"><a class="row-link" href="${queuePage(name)}">${queue(name)}</a>
+      <p class="under note">${text}</p></td>
+    <td class="n">${count(ready)}</td>
+    <td class="n wide">${count(running)}</td>
+    <td class="n">${rate?.toFixed(1) ?? '–'}</td>
+    <td class="wide fill">${text}</td>
+  </tr>`
+
+export const bottleneckTable = (noun, rows) => table('bottlenecks',
+  [[noun], ['Waiting', 'n'], ['Running', 'n wide'], ['Starts/s', 'n'], ['Why not faster', 'wide']], rows.map(row))
+
+export const limitsSection = ({ bottlenecks, more }) => bottlenecks.length > 0
+  && section('Shared limits', more && `the first ${exact(MAX_LIMITS)}`, bottleneckTable('Limit', bottlenecks))
