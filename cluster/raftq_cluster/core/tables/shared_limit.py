@@ -31,6 +31,8 @@ TURN_MS: Final = 200
 # member whose workers are busy or gone holds back the others for about a twentieth of the time.
 PROMPT_MS: Final = 20
 ABSENCE_FACTOR: Final = 20
+# A full table of token buckets evicts those that it would drop first. So keep a limit's own bucket beyond its groups'.
+_BUCKET_KEPT_MS: Final = 7 * 86_400_000
 
 
 class Member(Protocol):
@@ -62,7 +64,7 @@ class Limit(Generic[Q]):
     Args:
         name: the pattern of its settings.
         settings: has its settings and plans.
-        buckets: has its token buckets. They are not cached here, because that table can evict them.
+        buckets: has its token buckets. They are not cached here, because that table drops them.
         pauses: has its snoozes, and the pauses of its groups.
         touched: the ordered set of the limits that ``settle`` must be called for.
     """
@@ -145,7 +147,8 @@ class Limit(Generic[Q]):
         """Use a token for a task that a member has started, and end the member's turn."""
         if self.rate is not None:
             empty_at_us = self.rate.consume(self.empty_at_us(), now_ms)
-            self._buckets.store_bucket(self.name, empty_at_us, self.rate.full_ms(empty_at_us))
+            until_ms = self.rate.full_ms(empty_at_us) + _BUCKET_KEPT_MS
+            self._buckets.store_bucket(self.name, empty_at_us, until_ms)
         if self.turn is queue:
             self._end_turn(queue, now_ms)
 

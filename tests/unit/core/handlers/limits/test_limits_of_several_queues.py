@@ -19,6 +19,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Done, Modified, Refused
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.export import ExportParts
+from raftq_cluster.core.tables.indexes import rate_tokens
 from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS, TURN_MS
 
 LIMIT, A, B = "/m/limit", "/m/a", "/m/b"
@@ -69,6 +70,15 @@ def test_rate_outlasts_the_tasks_of_all_members() -> None:
     table.delete(table.claim_one(A))
     table.insert(B)
     assert groups_taken(table) == []
+
+
+def test_rate_holds_while_the_buckets_of_groups_are_evicted(monkeypatch) -> None:
+    monkeypatch.setattr(rate_tokens, "MAX_KEPT", 2)
+    table = table_of("abcdefgh", rate="1/s", rate_per_group="1/h")
+    for _ in range(5):
+        assert len(groups_taken(table)) == 1
+        assert groups_taken(table) == []
+        table.pass_ms(1_000)
 
 
 def test_limit_inherits_nothing_and_members_keep_their_own_limits() -> None:
