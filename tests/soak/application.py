@@ -1,4 +1,4 @@
-"""The application under test: a shop with jobs, schedules and workflows.
+"""The application under test: a shop with jobs, schedules, workflows and a topic.
 
 Its retention periods are short, so that its data reaches a plateau within minutes.
 """
@@ -38,6 +38,8 @@ PAGE_BYTES: Final = 50_000
 POISON: Final = "poison"  # a document that begins with it fails each call of ``embed``
 POLLS: Final = 18  # that wait for each other; more than ``RATE`` lets poll each second
 DEAD: Final = "dead-"  # a group that begins with it times out
+SUBSCRIBERS: Final = ("grant_points", "send_invoice")  # of ``paid``; they share a limit
+SHARED_RATE: Final = 4  # of that limit, per second; it also has ``MAX_RUNNING``
 _TIMEOUTS: Final = 2  # of each job of such a group
 _UPDATES_PER_RESTART: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
@@ -82,11 +84,11 @@ def _record_run(began_s: float) -> None:
         _record(Ran(task.queue, began_s, task.modified, is_leased, task.group))
 
 
-async def _run_limited(item: str, payload: str, seconds: float) -> None:
+async def _run_limited(item: str, payload: str, seconds: float, subscriber: str = "") -> None:
     began_s = time.monotonic()
     await asyncio.sleep(seconds)
     _record_run(began_s)
-    _store_receipt(item=item, payload=payload)
+    _store_receipt(item=item, payload=payload, subscriber=subscriber)
 
 
 def charge(item: str, payload: str) -> str:
@@ -104,6 +106,20 @@ async def sync(item: str, payload: str) -> None:
 
 async def notify(item: str, payload: str) -> None:
     await _run_limited(item, payload, 0)
+
+
+def paid(item: str, payload: str) -> None:
+    """A topic."""
+
+
+async def grant_points(item: str, payload: str) -> None:
+    """So quick that the shared rate binds."""
+    await _run_limited(item, payload, 0, "grant_points")
+
+
+async def send_invoice(item: str, payload: str) -> None:
+    """So slow that the shared concurrency limit binds."""
+    await _run_limited(item, payload, 1.5, "send_invoice")
 
 
 def poll(item: str, payload: str) -> None:
@@ -289,6 +305,14 @@ class Shop:
         self.quote = app.workflow(**common)(quote)
         self.cart = app.workflow(**common)(cart)
         self.ingest = self._add_ingest(common, ship_job)
+        self.paid = self._add_topic()
+
+    def _add_topic(self) -> Any:
+        topic = self.app.topic(paid)
+        partner = self.app.limit("partner", rate=f"{SHARED_RATE}/s", max_running=MAX_RUNNING)
+        for subscriber in (grant_points, send_invoice):
+            self.app.job(on=topic, uses=partner, history=HISTORY_S)(subscriber)
+        return topic.options(keep=KEEP_S)
 
     def _add_ingest(self, common: dict[str, Any], ship_job: Any) -> Any:
         """Add a workflow with a large argument and step result, children in batches, and a limit for each tenant."""

@@ -16,6 +16,8 @@ from tests.soak.application import (
     MAX_RUNNING,
     RATE,
     REPORT_S,
+    SHARED_RATE,
+    SUBSCRIBERS,
     TENANT_RATE,
     TICK_S,
     UNDO_OF,
@@ -57,15 +59,16 @@ from tests.soak.workers import APP_OF
 T = TypeVar("T")
 
 GUARANTEES: Final = (
-    Guarantee("No acknowledged job, workflow, message or task is lost", "acknowledged items", ("lost",)),
+    Guarantee("No acknowledged job, workflow, message, copy or task is lost", "acknowledged items", ("lost",)),
     Guarantee("A large backlog keeps its size", "waiting tasks", ("wrong backlog",)),
-    Guarantee("No result or message is stored twice", "delivered items", ("stored twice",)),
+    Guarantee("No result, message or copy is stored twice", "delivered items", ("stored twice",)),
     Guarantee("Every delivered value was sent, and is intact", "deliveries", ("unexpected", "corrupt value")),
     Guarantee("A deleted task is never delivered again", "acknowledged deletes", ("resurrected",)),
     Guarantee("A key deduplicates jobs", "repeated keys", ("not deduplicated",)),
     Guarantee("A cancelled job or workflow stores no result", "cancellations", ("not cancelled",)),
     Guarantee("A concurrency limit holds", "runs at the limit", ("limit exceeded",)),
     Guarantee("A rate limit holds", "rate-limited runs", ("rate exceeded",)),
+    Guarantee("A limit holds for all functions that share it", "runs at the shared limit", ("shared limit exceeded",)),
     Guarantee("A tenant's rate limit holds for its children", "runs of tenants", ("tenant's rate exceeded",)),
     Guarantee("Every job gets its turn, while others poll or time out", "competing jobs", ("starved",)),
     Guarantee("A batch fails only the job with the bad item", "batches of several jobs", ("wrong batch",)),
@@ -104,7 +107,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
-                 _updates, _undos, _streams, _outputs, _forks, _rollbacks,
+                 _shared_limit, _updates, _undos, _streams, _outputs, _forks, _rollbacks,
                  _disks, _history, _backups, _log, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
@@ -155,16 +158,41 @@ def _runs(events: Events, function: str) -> dict[str, list[Ran]]:
 
 
 def _concurrency(events: Events, evidence: Counter[str]) -> Iterator[str]:
-    """A run that has outlived its lease no longer counts toward the limit."""
     for queue, runs in _runs(events, "/sync").items():
-        edges = [(it.began_s, 1) for it in runs if it.is_leased]
-        edges += [(it.at_s, -1) for it in runs if it.is_leased]
-        running = 0
-        for _, change in sorted(edges):
-            running += change
-            evidence["runs at the limit"] += change > 0 and running == MAX_RUNNING
-            if change > 0 and running > MAX_RUNNING:
+        for running in _running_at_starts(runs):
+            evidence["runs at the limit"] += running == MAX_RUNNING
+            if running > MAX_RUNNING:
                 yield f"limit exceeded: {running} jobs of {queue} ran at once"
+
+
+def _running_at_starts(runs: list[Ran]) -> Iterator[int]:
+    """A run that has outlived its lease no longer counts toward a limit."""
+    edges = [(it.began_s, 1) for it in runs if it.is_leased]
+    edges += [(it.at_s, -1) for it in runs if it.is_leased]
+    running = 0
+    for _, change in sorted(edges):
+        running += change
+        if change > 0:
+            yield running
+
+
+def _claims_above(rate: int, runs: list[Ran]) -> Iterator[int]:
+    """Yield the times of the claims that exceed a rate. With ``burst=1``, no second may have more than the rate."""
+    times_ms = sorted(it.claimed_ms for it in runs)
+    for first_ms, last_ms in zip(times_ms, times_ms[rate:], strict=False):
+        if last_ms - first_ms < 1_000:
+            yield last_ms
+
+
+def _shared_limit(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    members = (it for it in events[Ran] if it.queue.endswith(SUBSCRIBERS))
+    for app, runs in _grouped(members, lambda it: it.queue.rpartition("/")[0]).items():
+        for running in _running_at_starts(runs):
+            evidence["runs at the shared limit"] += running == MAX_RUNNING
+            if running > MAX_RUNNING:
+                yield f"shared limit exceeded: {running} jobs of {app} ran at once"
+        for claimed_ms in _claims_above(SHARED_RATE, runs):
+            yield f"shared limit exceeded: the rate of {app} at {claimed_ms}"
 
 
 def _rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
@@ -181,14 +209,11 @@ def _rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
 
 
 def _tenant_rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
-    """With ``burst=1``, no second has more claims than the rate."""
     for queue, runs in _runs(events, "/classify").items():
         evidence["runs of tenants"] += len(runs)
         for tenant, own in _grouped(runs, lambda it: it.group).items():
-            times_ms = sorted(it.claimed_ms for it in own)
-            for first_ms, last_ms in zip(times_ms, times_ms[TENANT_RATE:], strict=False):
-                if last_ms - first_ms < 1_000:
-                    yield f"tenant's rate exceeded: {tenant} in {queue} at {last_ms}"
+            for claimed_ms in _claims_above(TENANT_RATE, own):
+                yield f"tenant's rate exceeded: {tenant} in {queue} at {claimed_ms}"
 
 
 def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:

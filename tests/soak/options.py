@@ -13,9 +13,9 @@ EVENTS: Final = "events.jsonl"  # in the directory of a run
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
-keys, limits and schedules, workflows, updates, forks, streams, batches, large
-values, tenants, SQS clients, a backlog that grows and drains, one that stays,
-queues that come and go, jobs that poll, groups that time out, and the job
+keys, limits and schedules, a topic, workflows, updates, forks, streams, batches,
+large values, tenants, SQS clients, a backlog that grows and drains, one that
+stays, queues that come and go, jobs that poll, groups that time out, and the job
 history with logs. Meanwhile, partition the network, delay its links, kill nodes
 and workers, replace nodes, fill a disk, deploy new code and roll it back, and
 restore backups.

@@ -40,6 +40,10 @@ def memory(value: Callable[[int], float], process: str = "n2") -> list[Event]:
     return [e.Usage(process, {MEMORY: value(at)}, at_s=at) for at in range(0, HOUR_S, 30)]
 
 
+def subscribed(function: str, began_s: float, claimed_ms: int) -> Event:
+    return e.Ran(f"/shop/{function}", began_s, claimed_ms, True, at_s=began_s + 1)
+
+
 def synced(began_s: float, *, is_leased: bool = True) -> Event:
     return e.Ran("/shop/sync", began_s, 1, is_leased, at_s=began_s + 1)
 
@@ -75,6 +79,7 @@ CORRECT: list[Event] = [
     synced(0), synced(0.1), synced(0.2), synced(0.3, is_leased=False), synced(1.05),
     *(notified(ms) for ms in (9_000, 9_000, 9_000, 9_000, 9_250, 9_500, 9_750)),
     classified(9_000), classified(9_500), classified(9_600, "globex"), classified(10_000),
+    *(subscribed("send_invoice", at / 4, 250 * at) for at in range(3)), subscribed("grant_points", 2, 750),
     e.Counted("batches of several jobs"), e.Counted("large documents"), e.Counted("waiting tasks"),
     tick(5_000), tick(10_000, late_ms=5_500), tick(20_000), tick(20_000, app="/steady"),
     step("order/1", "reserve"), step("order/1", "pay", "reserve a"),
@@ -119,6 +124,8 @@ DOCTORED = [
     ("not cancelled", plus(e.Cancelled("charge/1"))),
     ("limit exceeded", plus(synced(0.5))),
     ("rate exceeded", plus(notified(9_600), notified(9_700))),
+    ("shared limit exceeded", plus(subscribed("grant_points", 0.6, 5_000))),
+    ("shared limit exceeded", plus(subscribed("grant_points", 5, 999))),
     ("tenant's rate exceeded", plus(classified(10_499))),
     ("wrong schedule", plus(e.Reported("acme", 5, "b"))),
     ("wrong schedule", plus(e.Reported("acme", 6, "b"))),
@@ -218,7 +225,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 33 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 34 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
