@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import runpy
 import subprocess
 import sys
 import threading
@@ -117,6 +118,16 @@ def test_documentation_example_runs(name, url, tmp_path, monkeypatch):
     for given, test in list(vars(module).items()):
         if given.startswith("test_"):
             test()
+
+
+def test_marketplace_example_prints_the_trace_of_one_order(url, capsys):
+    runpy.run_path(str(ROOT / "docs/examples/marketplace.py"), run_name="__main__")
+    assert sorted(capsys.readouterr().out.splitlines()) == [
+        "/market/book_parcel finished",
+        "/market/charge finished",
+        "/market/grant_points failed order 123 has no loyalty account",
+        "/market/raftq-topics/order_paid finished",
+    ]
 
 
 def test_ingestion_example_passes_its_own_tests():

@@ -35,6 +35,10 @@ def use_ingest(example, number):
     example.ingest.options(group="acme").enqueue(document)
 
 
+def use_marketplace(example, number):
+    example.place(number)
+
+
 def use_orders(example, number):
     example.send = Mock(side_effect=[60] + [0] * 30)  # the first response is HTTP 429
     example.push_all(f"customer-{number}", range(30))
