@@ -52,6 +52,7 @@ SUBCOMMANDS: Final[dict[str, dict[str, Entry]]] = {
         "history": Entry("history", "Search the jobs that have ended"),
         "trace": Entry("trace", "List the live and ended jobs that have a header"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
+        "topics": Entry("topics", "List topics, and add and remove their subscribers"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
         "schema": Entry("schema", "Print the types of an app's functions as JSON Schema"),

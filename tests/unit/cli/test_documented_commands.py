@@ -144,6 +144,7 @@ COMPUTED = {
     "jobs.py": [f"raftq jobs X {FILTERS} --state X --text X"],
     "rm.py": [f"raftq cancel X {FILTERS} --state X"],
     "task_problems.py": [f"raftq {it} X --err X --error X --all" for it in ("requeue", "fork")],
+    "topics.py": ["raftq history X --text X"],
     "waiting_reasons.py": [
         "raftq queues set X --group X --max-running X --max-running-per-group X --rate X --order X",
         "raftq queues resume X --group X",

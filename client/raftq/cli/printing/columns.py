@@ -306,6 +306,11 @@ def _running_for(task: "Task", now_ms: int) -> str:
     return format_duration(now_ms - task.claimed_at) if task.claimed_at and task.at > now_ms else ""
 
 
+def _count_text(count: object) -> str:
+    """Return "-" for a count that the node has left out."""
+    return str(count) if isinstance(count, int) else "-"
+
+
 def _next_run(schedule: "ScheduleInfo", now_ms: int) -> str:
     if schedule.due is None:
         return "paused"
@@ -379,6 +384,28 @@ JOB_COUNTS: Final = TableLayout(
 # Without the state of the queue, because an adapter's function can be in several.
 FUNCTION_COUNTS: Final = JOB_COUNTS._replace(
     columns=JOB_COUNTS.columns[:-1], document=function_counts_document
+)
+TOPICS: Final = TableLayout(
+    noun="topic",
+    key="name",
+    columns=(
+        Column("name", "TOPIC", _field("name"), min_chars=24),
+        Column("backlog", "BACKLOG", lambda it, _: _count_text(it.backlog), right=True),
+        Column("delayed", "DELAYED", lambda it, _: _count_text(it.delayed), right=True, spare=True),
+        Column(
+            "unrouted",
+            "NO SUBSCRIBER",
+            lambda it, _: _count_text(it.unrouted) + "+" * it.more_unrouted,
+            right=True,
+        ),
+        Column(
+            "subscribers",
+            "SUBSCRIBERS",
+            lambda topic, _: " ".join(it.queue for it in topic.subscribers),
+            min_chars=24,
+        ),
+    ),
+    document=document_of,
 )
 SCHEDULES: Final = TableLayout(
     noun="schedule",

@@ -1,0 +1,108 @@
+"""``raftq topics``: list topics with their subscribers and backlogs. Its subcommands add and remove a subscriber."""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+from click.core import ParameterSource
+
+from raftq.cli.commands import Entry, LazyGroup, Subcommand
+from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.job_search import given, not_empty
+from raftq.safe_text.command_line import command_line, options_of
+
+if TYPE_CHECKING:
+    from raftq.wire.subscriptions import Topic
+
+_SUBCOMMANDS: Final = {
+    "Change": {
+        "subscribe": Entry("topics:subscribe", "Copy the messages of a topic to a queue"),
+        "unsubscribe": Entry("topics:unsubscribe", "Stop copying them"),
+    }
+}
+_NAMES: Final = "/shop/raftq-topics/paid /mail/receipt"
+
+
+@click.command(
+    "topics",
+    cls=LazyGroup,
+    sections=_SUBCOMMANDS,
+    examples=("raftq topics", "raftq topics --path /shop", f"raftq topics subscribe {_NAMES}"),
+    invoke_without_command=True,
+)
+@click.option(
+    "--path",
+    callback=not_empty,
+    metavar="PATH",
+    help="Only the topics that are at this path, or have a subscriber there.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of topics.",
+)
+@table_options
+@connection_options
+@click.pass_context
+def command(ctx: click.Context, path: str | None, limit: int) -> None:
+    """List the topics, their subscribers, and the messages that wait or have found no subscriber.
+
+    BACKLOG counts the messages that are due, but not yet copied to every subscriber. NO SUBSCRIBER
+    counts those in the job history that nobody has received. A topic that you may not read has no counts.
+    """
+    if ctx.invoked_subcommand is not None:
+        if path or ctx.get_parameter_source("limit") is not ParameterSource.DEFAULT:
+            raise click.UsageError("--path and --limit cannot precede a subcommand.")
+        return
+    from raftq.cli.printing.columns import TOPICS
+
+    invocation = ctx.ensure_object(Invocation)
+    with invocation.client() as client:
+        found = client.subscriptions.topics(limit=limit, **given({"path": path}))
+    invocation.printer.rows(TOPICS, found.topics)
+    for topic in found.topics:
+        _report_undelivered(invocation, topic)
+    if found.more:
+        invocation.say("there are more; --limit N or --path shows them")
+
+
+def _report_undelivered(invocation: Invocation, topic: "Topic") -> None:
+    from raftq.wire.subscriptions import NO_SUBSCRIBER
+
+    for subscriber in topic.subscribers:
+        if subscriber.owed:
+            reason = subscriber.error or "it has refused its copy"
+            invocation.say(f"messages of {topic.name} wait for {subscriber.queue}: {reason}")
+    if topic.unrouted:
+        search = command_line(
+            "raftq history", topic.name, options=options_of({"text": NO_SUBSCRIBER})
+        )
+        invocation.say(f"to list the messages that found no subscriber: {search}")
+
+
+@click.command("subscribe", cls=Subcommand, examples=(f"raftq topics subscribe {_NAMES}",))
+@click.argument("topic")
+@click.argument("queue")
+@connection_options
+@click.pass_obj
+def subscribe(invocation: Invocation, /, topic: str, queue: str) -> None:
+    """Copy each later message of TOPIC to QUEUE, until you unsubscribe. No deploy removes this subscription."""
+    with invocation.client() as client:
+        is_new = client.subscriptions.add(topic, queue)
+    invocation.say(f"{queue} is {'now' if is_new else 'already'} subscribed to {topic}")
+
+
+@click.command("unsubscribe", cls=Subcommand, examples=(f"raftq topics unsubscribe {_NAMES}",))
+@click.argument("topic")
+@click.argument("queue")
+@connection_options
+@click.pass_obj
+def unsubscribe(invocation: Invocation, /, topic: str, queue: str) -> None:
+    """Stop copying the messages of TOPIC to QUEUE, which keeps the copies that it has.
+
+    A worker whose function still has on=TOPIC subscribes it again.
+    """
+    with invocation.client() as client:
+        existed = client.subscriptions.delete(topic, queue)
+    invocation.say(f"{queue} {'is no longer' if existed else 'was not'} subscribed to {topic}")

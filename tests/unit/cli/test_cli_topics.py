@@ -1,0 +1,42 @@
+"""``raftq topics``."""
+
+import json
+
+from tests.support.client.raftq_command import Opened, invoke
+from tests.support.client.recording_client import RecordingClient
+
+from raftq.wire.subscriptions import Subscriber, Topic, TopicsReply
+
+PAID = "/shop/raftq-topics/paid"
+
+
+def test_topics_subscribe_and_unsubscribe_say_what_has_changed(queue):
+    def run(*words):
+        return invoke(Opened(queue), "topics", *words)
+
+    assert "is now subscribed" in run("subscribe", PAID, "/mail/receipt").err
+    assert "already" in run("subscribe", PAID, "/mail/receipt").err
+    (topic,) = json.loads(run("--path", "/mail", "-o", "json").out)
+    assert (topic["name"], topic["subscribers"][0]["queue"]) == (PAID, "/mail/receipt")
+    assert "no longer" in run("unsubscribe", PAID, "/mail/receipt").err
+    assert "was not" in run("unsubscribe", PAID, "/mail/receipt").err
+
+
+def test_topics_shows_what_is_undelivered():
+    full = Subscriber(queue="/mail/receipt", owed=3, error="it is full")
+    topics = [
+        Topic(
+            name=PAID, subscribers=[full], backlog=3, delayed=0, unrouted=100, more_unrouted=True
+        ),
+        Topic(name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a")]),
+    ]
+    ran = invoke(
+        RecordingClient(topics=TopicsReply(topics=topics, more=True)), "topics", "-o", "table"
+    )
+    assert [line.split()[1:] for line in ran.out.splitlines()[1:]] == [
+        ["3", "0", "100+", "/mail/receipt"],
+        ["-", "-", "-", "/mail/a"],
+    ]
+    assert "wait for /mail/receipt: it is full" in ran.err
+    assert f"raftq history {PAID} --text 'the topic has no subscriber'" in ran.err
+    assert "there are more" in ran.err
