@@ -4,19 +4,29 @@ import raftq
 from raftq.testing import InMemoryApp
 
 app = raftq.App("/orders")
+api = app.limit("api", rate="10/s", max_running_per_group=2, pause_on=ConnectionError)
 sent = []
 
 
-def send(customer: str, order: int) -> float:
+def request(method: str, customer: str, order: int) -> float:
     """Replace this with a request to the API. Return 0, or the seconds in its Retry-After header."""
     sent.append(customer)
     return 0
 
 
-@app.job(rate="10/s", max_running_per_group=2, attempts=8, backoff="2s")
+def call(method: str, customer: str, order: int) -> None:
+    if wait_s := request(method, customer, order):
+        raise raftq.Snooze(min(wait_s, 3600), reason="HTTP 429", scope="limit_group")
+
+
+@app.job(uses=api, attempts=8, backoff="2s")
 def push(customer: str, order: int) -> None:
-    if wait_s := send(customer, order):
-        raise raftq.Snooze(min(wait_s, 3600), reason="HTTP 429", scope="group")
+    call("PUT", customer, order)
+
+
+@app.job(uses=api)
+def withdraw(customer: str, order: int) -> None:
+    call("DELETE", customer, order)
 
 
 def push_all(customer: str, orders: range) -> None:
@@ -25,12 +35,13 @@ def push_all(customer: str, orders: range) -> None:
             push.options(group=customer, key=f"{customer}-{order}").enqueue(customer, order)
 
 
-def test_push_all_does_not_starve_small_customers():
+def test_functions_and_customers_share_the_rate():
     with InMemoryApp(app) as jobs:
         push_all("ada", range(100))
         push_all("bob", range(1))
-        jobs.advance()
-        assert (sent.count("ada"), sent.count("bob")) == (9, 1)
+        withdraw.options(group="eve").enqueue("eve", 7)
+        jobs.advance("950ms")
+        assert (sent.count("ada"), sent.count("bob"), sent.count("eve")) == (8, 1, 1)
 
 
 if __name__ == "__main__":

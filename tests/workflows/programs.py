@@ -42,6 +42,7 @@ class Program(NamedTuple):
     root: Node
     messages: list[tuple[float, str]]  # when a signal with this name is sent, or "cancel"
     hides_labels: bool  # whether all steps look alike, so that only their order tells them apart
+    limits_undos: bool = False  # whether every other undo is a job that uses a shared limit
 
     def is_plain(self) -> bool:
         """Return whether plain asyncio can run it with only one outcome. Equal durations may end in any order."""
@@ -103,6 +104,7 @@ class World:
         self.is_repaired = False  # whether failing work succeeds
         self.job: Any = None
         self.workflow: Any = None
+        self.limited_undo: Any = None
         self.began: dict[tuple[int, int], float] = {}  # by label and attempt; an undo has -label
         self.starts: Counter[tuple[int, int]] = Counter()
         self.successes: Counter[int] = Counter()
@@ -218,6 +220,7 @@ class Interpreter:
 
     async def _undoable(self, node: Node) -> Any:
         undo = Work(self._world, node._replace(label=-node.label)).undo
+        undo = (node.label % 2 and self._world.limited_undo) or undo
         return await self._flow.options(undo=undo).step(Work(self._world, node).run)
 
     async def _job(self, node: Node) -> Any:
@@ -345,4 +348,11 @@ def app_of(
 
     world.workflow = app.workflow(retry_on=())(order)
     world.job = world.define_job(app, nodes)
+
+    async def undo(label: int) -> None:
+        await world.call(nodes[label]._replace(label=-label), 0)
+
+    if program.limits_undos:
+        limit = app.limit("partner", max_running=10)
+        world.limited_undo = app.job(name="limited.undo", uses=limit)(undo)
     return app

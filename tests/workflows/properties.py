@@ -39,7 +39,7 @@ def program_of(seed: int) -> Program:
     if seed % 3 != 1:
         return program
     signals = [messages for messages in program.messages if messages[1] != "cancel"]
-    program = Program(with_undos(program.root), signals, program.hides_labels)
+    program = Program(with_undos(program.root), signals, program.hides_labels, seed % 4 > 1)
     journal = Run(program).journal
     at_ms = Random(seed).randrange(1, max(2, journal[-1].time - journal[0].time))
     return program._replace(messages=sorted([*signals, (at_ms / 1_000, "cancel")]))
@@ -175,7 +175,7 @@ def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
 
 def check_requeue(seed: int) -> Counter[str]:
     """A requeue repeats no success, forgets no step, and does not continue after an undo."""
-    run = Run(generate(seed)._replace(messages=[]), requeues=True)
+    run = Run(generate(seed)._replace(messages=[], limits_undos=seed % 2 == 0), requeues=True)
     before, after = run.reports[0], run.reports[-1]
     assert after.state in ("finished", "failed"), after
     assert after.waits is None or after.waits.problem is None, after.waits
@@ -190,7 +190,8 @@ def check_requeue(seed: int) -> Counter[str]:
 def check_fork(seed: int) -> Counter[str]:
     """A fork at any step keeps the results of the steps before it, and runs to its end."""
     fork_at = Random(seed).random()
-    original, *forks = Run(generate(seed)._replace(messages=[]), fork_at=fork_at).reports
+    program = generate(seed)._replace(messages=[], limits_undos=seed % 2 == 1)
+    original, *forks = Run(program, fork_at=fork_at).reports
     for fork in forks:
         assert fork.state == "finished", fork
         kept = int(fork_at * len(original.steps))

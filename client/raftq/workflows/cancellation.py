@@ -39,7 +39,7 @@ class Cancellation:
             self.is_requested = True
             self.commands_before = self._commands.count
             for command in self._commands.open.values():
-                command.must_stop |= command.kind in CHILD_KINDS
+                command.must_stop |= command.kind in CHILD_KINDS and not command.row.undoes
 
     def on_cancel(self, cancel: wire.Cancel) -> None:
         self.reason = self.reason or cancel.reason

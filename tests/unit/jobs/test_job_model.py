@@ -57,12 +57,12 @@ class LossyQueue(MemoryQueue[ManualClock]):
         self._random = Random(seed)
         self.crashed: set[str] = set()  # the workers whose requests no longer arrive
 
-    async def call(self, verb: str, document: Document) -> tuple[int, Reply]:
+    async def _call(self, verb: str, document: Document) -> tuple[int, Reply]:
         if (getattr(document, "by", "") or getattr(document, "claimant", "")) in self.crashed:
             raise InvalidRequest("the worker is dead")
-        response = await super().call(verb, document)
+        response = await super()._call(verb, document)
         if verb in {"modify", "claim"} and self._random.random() < 1 / 3:
-            return await super().call(verb, document)
+            return await super()._call(verb, document)
         return response
 
 
@@ -86,7 +86,10 @@ class Episode:
         self.log = [f"seed {seed}"]
         self._workers: list[asyncio.Task[None]] = []
 
-        @self.app.job(keep="300d", attempts=ATTEMPTS)
+        # Neither a limit nor a ``max_delay`` that never binds may change anything.
+        self._limit = self.app.limit("partner", max_running=STEPS) if seed % 2 else None
+
+        @self.app.job(keep="300d", attempts=ATTEMPTS, uses=self._limit)
         async def step(number: int, parents: list[Job[int]]) -> int:
             results = [parent.result() for parent in parents]
             outcome = asyncio.get_running_loop().create_future()
@@ -102,6 +105,9 @@ class Episode:
     async def run(self) -> None:
         actions = [self.enqueue, self.start, self.stop] * 3 + [self.operate] * 2 + [self.wait]
         await self.client.configure(QUEUE, order="fifo")  # so that a seed determines the episode
+        if self._limit is not None:
+            await self.client.configure(self._limit.path, shared=True, max_running=STEPS)
+            await self.client.configure(QUEUE, uses=self._limit.path)
         try:
             for _ in range(STEPS):
                 await self.random.choice(actions)()
@@ -146,12 +152,15 @@ class Episode:
     async def _send(self, new: ModelJob, action: str) -> Job[int]:
         handles = [self.handles[job] for job in new.dependencies]
         parents, after = (handles, []) if new.needs == "result" else ([], handles)
+        is_debounce = action == "replace" and new.delay_ms and not handles
         function = self.step.options(
             key=new.key,
             replace=action == "replace",
             after=after,
             after_any_end=new.needs == "end",
             delay=new.delay_ms / 1_000,
+            max_delay="300d" if is_debounce else None,
+            headers={"number": str(new.number)},
             expires=EXPIRES_MS / 1_000 if new.expires else None,
         )
         return await function.aenqueue(new.number, parents)
@@ -240,6 +249,7 @@ class Episode:
                 state = task.state
                 expected = job.state
                 assert (state, task.value["number"]) == (expected, job.number), job
+                assert task.headers == {"number": str(job.number)}, job
                 assert job.has_ended() or task.attempt == job.attempt, job
         assert len(tasks) == sum(queue.tasks for queue in await self.client.queues())
 

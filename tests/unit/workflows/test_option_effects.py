@@ -40,6 +40,7 @@ LIMITS = {
     "burst": 1,
     "order": "fifo",
 }
+PARTNER = raftq.App("/shop").limit("partner")
 
 
 def undo(_result): ...
@@ -66,6 +67,7 @@ RETRY_EFFECTS = dict.fromkeys(RETRIES, is_not_retried) | {"timeout": is_interrup
 TABLE = [
     *[("@app.job", name, RETRIES[name], RUNS, RETRY_EFFECTS[name]) for name in RETRIES],
     *[("@app.job", name, LIMITS[name], {*QUEUED, "external"}, is_set(name)) for name in LIMITS],
+    ("@app.job", "uses", PARTNER, {*QUEUED, "external"}, lambda case: case.app.client.settings()[-1].uses == PARTNER.path),
     ("@app.job", "timezone", "Asia/Tokyo", {"schedule"}, lambda case: case.runs),
     ("@app.job", "external", True, {*QUEUED, "external"}, lambda case: case.task() and not case.runs),
     ("@app.job", "pool", "gpu", QUEUED, lambda case: case.runs),
@@ -216,7 +218,7 @@ def test_option_takes_effect_or_raises(row, way, monkeypatch):
 
 
 def test_table_has_every_option():
-    of_function = {"name", "schedule", "history"}  # these do not concern a single run
+    of_function = {"name", "schedule", "on", "history"}  # these do not concern a single run
     assert {row[:2] for row in TABLE} == {
         *[("@app.job", name) for name in JobOptions.__annotations__.keys() - of_function],
         *[("options", name) for name in [*inspect.signature(JobFunction.options).parameters][1:]],

@@ -1,0 +1,179 @@
+"""What workers store for ``app.limit``, ``uses=`` and ``on=``, as one version of the code follows another."""
+
+import pytest
+import pytest_asyncio
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+import raftq
+from raftq import InvalidRequest, Overloaded, PermissionDenied, ProtocolError
+from raftq.jobs.scheduling.declarations import MAX_MISSED_PROBES, digest_of
+from raftq.jobs.scheduling.deploy_sync import CHECK_INTERVAL_S
+from raftq.testing import ManualClock, MemoryQueue
+from raftq.worker.worker import control_of
+
+pytestmark = pytest.mark.asyncio
+
+LIMIT, REFUND = "/market/partner", "/market/refund"
+PAID, SHIPPED = "/shop/raftq-topics/paid", "/shop/raftq-topics/shipped"
+
+
+class Cluster(MemoryQueue):
+    """Records the verbs of its requests, and can refuse some or report an older log format."""
+
+    def __init__(self):
+        super().__init__(clock=ManualClock())
+        self.verbs, self.refusals, self.is_upgraded = [], {}, True
+
+    async def _call(self, verb, document):
+        self.verbs.append(verb)
+        if verb in self.refusals:
+            raise self.refusals[verb]
+        index, reply = await super()._call(verb, document)
+        is_old = verb == "cluster" and not self.is_upgraded
+        return index, replace(reply, log_format=1) if is_old else reply
+
+
+@pytest.fixture
+def cluster():
+    return Cluster()
+
+
+@pytest_asyncio.fixture
+async def client(cluster):
+    async with cluster.async_client() as client:
+        yield client
+
+
+def code(*, on=None, **limit):
+    app = raftq.App("/market")
+    app.job(name="refund", uses=app.limit("partner", **limit) if limit else None, on=on)(lambda: 0)
+    return app
+
+
+async def start(client, app):
+    """Do what a worker does before its first claim, and return the queues that it holds."""
+    control = control_of(app.worker(client=client))
+    await control.on_start(client)
+    return control.held_queues
+
+
+async def take_over(client, app):
+    """Run code that counts as older, until no other has answered its probes."""
+    for _ in range(MAX_MISSED_PROBES + 1):
+        await start(client, app)
+        client.clock.jump(round(CHECK_INTERVAL_S * 1_000))
+
+
+async def settings(client):
+    rows = {row.pattern: asdict(row) for row in await client.settings()}
+    return {
+        pattern: {name: it for name, it in row.items() if it is not UNSET and name != "pattern"}
+        for pattern, row in rows.items()
+    }
+
+
+async def topics(client):
+    return [it.topic for it in await client.subscriptions.list()]
+
+
+async def test_newest_code_replaces_options_of_limit(client):
+    await start(client, code(rate="5/s", burst=2))
+    await start(client, code(max_running=3))
+    assert await start(client, code(rate="5/s", burst=2)) == set()
+    assert await settings(client) == {
+        LIMIT: {"shared": True, "max_running": 3},
+        REFUND: {"uses": LIMIT},
+    }
+
+
+async def test_operators_value_of_limit_survives_deploys(client, caplog):
+    await start(client, code(rate="5/s", max_running=2))
+    await client.configure(LIMIT, rate="1/s", max_running=9)
+    await start(client, code(rate="5/s"))
+    assert (await settings(client))[LIMIT] == {"shared": True, "rate": "1/s", "max_running": 9}
+    assert f"remove it: raftq queues set {LIMIT} --max-running 0" in caplog.text
+
+
+async def test_code_without_uses_takes_queue_out_of_limit(client):
+    await start(client, code(rate="5/s"))
+    await take_over(client, code())
+    assert REFUND not in await settings(client)
+
+
+async def test_removal_of_uses_is_repeated_after_interruption(client, cluster):
+    await start(client, code(rate="5/s"))
+    cluster.fail_next("configure", raftq.Unavailable("no leader"))
+    with pytest.raises(raftq.Unavailable):
+        await start(client, code(on=PAID))
+    await start(client, code(on=PAID))
+    assert REFUND not in await settings(client)
+
+
+async def test_worker_that_may_not_remove_uses_logs_command(client, cluster, caplog):
+    await start(client, code(rate="5/s"))
+    cluster.refusals["configure"] = PermissionDenied("no")
+    await start(client, code(on=PAID))
+    assert f"remove it: raftq queues set {REFUND} --uses 0" in caplog.text
+
+
+async def test_worker_keeps_uses_that_operator_has_set(client):
+    await client.configure(LIMIT, shared=True)
+    await client.configure(REFUND, uses=LIMIT)
+    await start(client, code())
+    assert (await settings(client))[REFUND] == {"uses": LIMIT}
+
+
+async def test_worker_holds_function_until_its_limit_is_stored(client, cluster):
+    cluster.fail_next("configure", Overloaded("too many settings"))
+    assert REFUND in await start(client, code(rate="5/s"))
+
+
+async def test_worker_without_access_to_records_keeps_limit_of_other_app(client, cluster):
+    await client.configure(LIMIT, shared=True, rate="1/s")
+    billing = raftq.App("/market/billing")
+    billing.job(name="bill", uses=raftq.App("/market").limit("partner", rate="5/s"))(lambda: 0)
+    cluster.refusals["docs"] = PermissionDenied("no")
+    assert await start(client, billing) == set()
+    assert (await settings(client))[LIMIT]["rate"] == "1/s"
+
+
+async def test_only_current_code_changes_subscriptions(client):
+    await start(client, code(on=PAID))
+    await start(client, code(on=SHIPPED))
+    await start(client, code(on=PAID))
+    assert await topics(client) == [SHIPPED]
+    await take_over(client, code())
+    assert await topics(client) == []
+
+
+async def test_code_keeps_subscription_of_operator(client):
+    await client.subscriptions.add(PAID, REFUND)
+    await start(client, code(on=PAID))
+    await start(client, code(on=SHIPPED))
+    assert await topics(client) == [PAID, SHIPPED]
+
+
+@pytest.mark.parametrize(
+    ("options", "refusals"),
+    [
+        ({"rate": "5/s"}, {"configure": InvalidRequest("unknown field shared")}),
+        ({"on": PAID}, dict.fromkeys(["subscriptions", "subscribe"], ProtocolError("no route"))),
+        ({"on": PAID}, {}),
+    ],
+)
+async def test_worker_stops_until_cluster_is_upgraded(client, cluster, options, refusals):
+    cluster.refusals, cluster.is_upgraded = refusals, False
+    with pytest.raises(InvalidRequest, match="run 'raftq cluster upgrade'"):
+        await code(**options).worker(client=client).serve()
+    assert "claim" not in cluster.verbs
+
+
+async def test_worker_without_limits_and_topics_asks_nothing_about_them(client, cluster):
+    await start(client, code())
+    assert cluster.verbs == ["cluster", "time", "docs", "modify", "settings", "schedules"]
+
+
+async def test_digest_of_function_without_new_options_is_that_of_first_release():
+    function = raftq.App("/shop").job(name="a", rate="5/s", keep="1h", schedule="1d")(lambda: 0)
+    assert digest_of(function) == "d3f9739c85e96f4f"
