@@ -7,7 +7,7 @@ from datetime import tzinfo
 from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 
 from raftq.jobs.limits.limit import Limit, LimitOptions, LimitSpec, limit_spec
-from raftq.jobs.limits.outages import OutageDetector
+from raftq.jobs.limits.outages import OUTCOMES, OutageDetector
 from raftq.transport.backoff import Backoff
 from raftq.wire.documents import MAX_BATCH_SIZE, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
@@ -262,6 +262,10 @@ def limit_of(path: str, options: LimitOptions) -> Limit:
     pause_s = duration_s(options.get("pause_for", PAUSE_FOR))
     if not pause_on:
         refuse_options(options.keys() & {"pause_for"}, path, "it has no pause_on=")
+    if any(issubclass(kind, OUTCOMES) for kind in pause_on):
+        raise TypeError(
+            f"{path}: pause_on= takes the errors of the call, such as its own timeout, and not those of raftq's workers"
+        )
     if not 0 < pause_s * 1_000 <= DAY_MS:
         raise ValueError(f"{path}: pause_for= is longer than 0, and at most a day")
     outages = OutageDetector(pause_on, pause_s) if pause_on else None

@@ -115,6 +115,7 @@ def test_pause_on_dead_letters_job_that_fails_while_others_succeed():
         (ExceptionGroup("", [OSError(), ExceptionGroup("", [ConnectionError()])]), "scheduled"),
         (ExceptionGroup("", [OSError(), raftq.Reject()]), "failed"),
         (raftq.Reject(), "failed"),
+        (raftq.WorkTimeoutError(1), "failed"),
     ],
 )
 def test_pause_on_covers_group_of_matching_errors_but_no_reject(error, state):
@@ -210,6 +211,7 @@ def items(_items: list[int]) -> None: ...
         (lambda it: it.app.limit("a", rate="fast"), "/market/a: "),
         (lambda it: it.app.limit("a", order="fifo"), "order"),
         (lambda it: it.app.limit("a", pause_on="503"), "pause_on= is an exception class"),
+        (lambda it: it.app.limit("a", pause_on=raftq.WorkTimeoutError), "its own timeout"),
         (lambda it: it.app.limit("a", pause_for="1s"), "it has no pause_on="),
         (lambda it: it.app.limit("a", pause_on=OSError, pause_for=0), "pause_for= is longer"),
         (lambda it: it.app.job(uses="partner")(items), "uses= takes one limit"),

@@ -24,13 +24,14 @@ from raftq.worker.exceptions import (
     errors_in,
     only_error,
 )
+from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.outcomes.error_text import headline
 
 OUTAGE_JOBS: Final = 3
 # The last failure of so many jobs is remembered. A forgotten job is snoozed once more.
 MAX_REMEMBERED_JOBS: Final = 10_000
-# With these, a function chooses the outcome itself. So they are no sign of an outage, even with ``pause_on=Exception``.
-_OUTCOMES: Final = (Snooze, Reject, RetryError, StopWorker, FatalWorkerError)
+# With these, the function or the worker has already chosen the outcome. Not even ``pause_on=Exception`` covers them.
+OUTCOMES: Final = (Snooze, Reject, RetryError, StopWorker, FatalWorkerError, WorkTimeoutError)
 
 
 class _Job(Protocol):
@@ -74,7 +75,7 @@ class OutageDetector:
     def _matches(self, error: Exception) -> bool:
         """Return whether ``pause_on`` covers an error, or all errors of an exception group."""
         return all(
-            isinstance(leaf, self._pause_on) and not isinstance(leaf, _OUTCOMES)
+            isinstance(leaf, self._pause_on) and not isinstance(leaf, OUTCOMES)
             for leaf in map(only_error, errors_in(error))
         )
 
