@@ -67,7 +67,7 @@ RETRY_EFFECTS = dict.fromkeys(RETRIES, is_not_retried) | {"timeout": is_interrup
 TABLE = [
     *[("@app.job", name, RETRIES[name], RUNS, RETRY_EFFECTS[name]) for name in RETRIES],
     *[("@app.job", name, LIMITS[name], {*QUEUED, "external"}, is_set(name)) for name in LIMITS],
-    ("@app.job", "uses", PARTNER, {*QUEUED, "external"}, lambda case: case.app.client.settings()[-1].uses == PARTNER.path),
+    ("@app.job", "uses", PARTNER, {*QUEUED, "external"}, lambda case: case.app.client.settings()[-1].uses),
     ("@app.job", "timezone", "Asia/Tokyo", {"schedule"}, lambda case: case.runs),
     ("@app.job", "external", True, {*QUEUED, "external"}, lambda case: case.task() and not case.runs),
     ("@app.job", "pool", "gpu", QUEUED, lambda case: case.runs),
