@@ -3,13 +3,16 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import psycopg
 import pytest
 from msgspec import json
 from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import joined_shards, moved
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import fresh_schema, shared_server
 
+from raftq.postgres import insert
 from raftq.testing import ManualClock
 from raftq_cluster.service.refusals import Refusal
 
@@ -73,6 +76,19 @@ async def test_topics_count_messages_without_subscriber(site):
         await publish(service, 1, 2)
         topic = await listed_when(service, lambda topic: topic.unrouted == 2)
         assert (topic.name, topic.subscribers, topic.backlog) == (PAID, [], 0)
+
+
+async def test_relay_copies_only_committed_sql_inserts():
+    async with (
+        fresh_schema(shared_server()) as database,
+        started(postgres_backend(database)) as service,
+        await psycopg.AsyncConnection.connect(database.dsn) as connection,
+    ):
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        for value, end in ((1, connection.rollback), (2, connection.commit)):
+            await insert(connection, PAID, value, wake=True, schema=database.schema)
+            await end()
+        assert await received(service, MAIL) == [2]
 
 
 async def test_subscribe_refuses_queue_in_another_shard():

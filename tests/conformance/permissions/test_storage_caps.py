@@ -30,6 +30,7 @@ STORES_NOTHING: Final = {
     "promote_member", "replace_member", "transfer", "upgrade_cluster", "verify", "move_prefix",
     "fork_workflow", "cancel", "requeue", "delete_tasks", "move_tasks", "delete_schedule",  # they only call ``modify``
     "pause_schedule", "resume_schedule",  # they only set a flag
+    "subscribe", "unsubscribe",  # subscriptions are in a prefix of their own, and have a limit
 }  # fmt: skip
 
 

@@ -18,7 +18,7 @@ from raftq.wire.names import MAX_ATTEMPT, SHIELD_HEADER
 from raftq.wire.subscriptions import MAX_SUBSCRIBERS, NO_SUBSCRIBER
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import headers_of, job_header_of, key_of, with_fields
-from raftq_cluster.core.outcomes import Modified, NotDone, Outcome, Refused, TaskRow
+from raftq_cluster.core.outcomes import Modified, Outcome, Refused, TaskRow
 from raftq_cluster.service.consumer import LEASE_MS, MAX_ERROR_CHARS
 from raftq_cluster.service.protocol.jobs import fields_of
 
@@ -56,6 +56,7 @@ class Delivery:
         self._steps = [subscribers[at : at + width] for at in range(0, len(subscribers), width)]
         self._refused: dict[str, str] = {}  # the error of each queue that takes no copy
         self._copies: list[op.Insert] = []  # those of the current step
+        self._error: str | None = None  # set if the message is only to be released
         self._log = ""  # for the message's record in the history
 
     @property
@@ -63,12 +64,19 @@ class Delivery:
         """About how large the next step is."""
         return self._copy_bytes * len(self._steps[0]) if self._steps else _COPY_BYTES
 
+    def postpone(self, error: str) -> None:
+        """Make no copy now, and only release the message for a later attempt."""
+        self._steps = []
+        self._error = error
+
     def step(self) -> op.Modify:
         """Return the next modification."""
         row = self._row
         self._copies = [self._copy(queue) for queue in self._steps[0]] if self._steps else []
         owed = [queue for queues in self._steps[1:] for queue in queues] + list(self._refused)
-        if not owed:
+        if self._error is not None:
+            change = _retry(row, self._error)
+        elif not owed:
             change = self._completion()
         elif self._copies:
             options = op.ChangeOptions(job_header=self._header_with(owed))
@@ -84,20 +92,22 @@ class Delivery:
 
         After a version conflict or an outage, none is. The message is claimed again when its lease has expired.
         """
-        is_conflict = isinstance(outcome, Refused) and outcome.code == "dependency"
-        if is_conflict or isinstance(outcome, NotDone) or not self._steps:
-            return False
-        queues = self._steps.pop(0)
         if isinstance(outcome, Modified):
-            if not (self._steps or self._refused):
+            del self._steps[:1]
+            if not (self._copies and (self._steps or self._refused)):
                 return False
             self._row = self._row._replace(version=outcome.changed[0].version)
             self._log += _lines_of(self._copies)
             self._is_continued = True
-        elif len(queues) > 1:
+        elif not isinstance(outcome, Refused) or outcome.code == "dependency" or self._error == "":
+            return False
+        elif not self._steps:
+            # The topic's own quota has no room for an error or a header. A release without them adds nothing. Do not
+            # let the lease expire instead, because too many of those would dead-letter the message.
+            self.postpone("")
+        elif len(queues := self._steps.pop(0)) > 1:
             self._steps[:0] = queues[: len(queues) // 2], queues[len(queues) // 2 :]
         else:
-            assert isinstance(outcome, Refused)
             self._refused[queues[0]] = outcome.detail
         return True
 
@@ -131,11 +141,6 @@ class Delivery:
         return json.encode(fields | {OWED: owed} if owed else fields)
 
 
-def postponed(row: TaskRow, error: str) -> op.Modify:
-    """Return the modification that releases a claimed message for a later attempt."""
-    return op.Modify(None, CLAIMANT, changes=[_retry(row, error)])
-
-
 def owed_by(row: TaskRow) -> list[str] | None:
     """Return the queues that still need a copy of a message, or None if its delivery has not begun."""
     owed = _header_of(row).get(OWED)
@@ -154,8 +159,8 @@ def refusal_in(error: str) -> tuple[str, str]:
 def _retry(row: TaskRow, error: str) -> op.Change:
     delay_ms = min(FIRST_RETRY_MS << min(max(row.attempt, 0), 32), MAX_RETRY_MS)
     attempt = min(row.attempt + 1, MAX_ATTEMPT)
-    error = error[:MAX_ERROR_CHARS]
-    return op.Change(row.id, row.version, None, op.DELAY, delay_ms, attempt=attempt, err=error)
+    err = error[:MAX_ERROR_CHARS] or None
+    return op.Change(row.id, row.version, None, op.DELAY, delay_ms, attempt=attempt, err=err)
 
 
 def _header_of(row: TaskRow) -> dict[str, Raw]:

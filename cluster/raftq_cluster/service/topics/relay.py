@@ -26,7 +26,7 @@ from raftq_cluster.service.api import Shards
 from raftq_cluster.service.consumer import Consumer, Writer
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.topics import stored
-from raftq_cluster.service.topics.delivery import CLAIMANT, MAX_STEP_BYTES, Delivery, postponed
+from raftq_cluster.service.topics.delivery import CLAIMANT, MAX_STEP_BYTES, Delivery
 from raftq_cluster.service.waiters import Waiters
 
 RETRY_S: Final = 0.1
@@ -85,19 +85,23 @@ class Relay(Consumer):
     async def _advance(self, rows: tuple[TaskRow, ...]) -> None:
         deliveries = deque[Delivery]()
         for topic in dict.fromkeys([row.queue for row in rows]):
-            messages = [row for row in rows if row.queue == topic]
-            try:
-                subscribers = await self._subscribers(topic)
-            except Refusal as refusal:
-                # Do not let the leases expire, because too many of those would dead-letter the messages.
-                await self._service.run([postponed(row, refusal.detail) for row in messages])
-            else:
-                deliveries += [Delivery(row, subscribers, self._service.new_id) for row in messages]
+            deliveries += await self._plan(topic, [row for row in rows if row.queue == topic])
         while deliveries:
             taken = _take_some(deliveries)
             _, outcomes = await self._service.run([delivery.step() for delivery in taken])
             pairs = zip(taken, outcomes, strict=True)
             deliveries += [delivery for delivery, outcome in pairs if delivery.goes_on(outcome)]
+
+    async def _plan(self, topic: str, rows: Sequence[TaskRow]) -> list[Delivery]:
+        new_id = self._service.new_id
+        try:
+            subscribers = await self._subscribers(topic)
+        except Refusal as refusal:
+            deliveries = [Delivery(row, (), new_id) for row in rows]
+            for delivery in deliveries:
+                delivery.postpone(refusal.detail)
+            return deliveries
+        return [Delivery(row, subscribers, new_id) for row in rows]
 
     async def _subscribers(self, topic: str) -> Sequence[str]:
         """Return the queues that subscribe to a topic. Raises ``Refusal`` if its messages must wait."""

@@ -8,6 +8,7 @@ from msgspec import json
 from tests.support.in_process.topics import MAIL, PAID, POINTS, topic_node
 
 from raftq.wire.durations import HOUR_MS
+from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.topics import relay
@@ -90,6 +91,28 @@ async def test_relay_keeps_retrying_for_the_subscribers_of_the_first_delivery(no
     await node.ask("unsubscribe", topic=PAID, queue=MAIL)
     await node.after(HOUR_MS)
     assert await node.tasks(PAID) == await node.tasks(POINTS) == []
+
+
+async def test_relay_counts_copies_in_the_quota_of_the_subscriber(node):
+    node.service.enable_quotas({"mail": Cap(max_tasks=8)})
+    await node.subscribe(MAIL, POINTS)
+    await node.publish(*range(30))
+    assert len(await node.values(MAIL)) <= 16  # the headroom is at most as large as the quota
+    assert await node.values(POINTS) == list(range(30))
+
+
+async def test_relay_loses_no_message_while_the_publisher_is_over_its_quota(node):
+    await node.subscribe(MAIL, POINTS)
+    await node.ask("configure", pattern=MAIL, max_tasks=1)
+    await node.publish(0)
+    await node.publish(*range(1, 20), delay_ms=1_000)
+    node.service.enable_quotas({"shop": Cap(max_stored_bytes=1_000)})
+    for _ in range(15):
+        await node.after(HOUR_MS)
+    assert len(await node.tasks(PAID)) == 19
+    await node.ask("configure", pattern=MAIL)
+    await node.after(HOUR_MS)
+    assert await node.values(MAIL) == await node.values(POINTS) == list(range(20))
 
 
 async def test_relay_copies_value_of_the_largest_size(node):
