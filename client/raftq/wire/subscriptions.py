@@ -4,7 +4,15 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, UnsetType
 
-from raftq.wire.documents import Document, QueueName, QueuePath, Reply, Selector, TopLevelReply
+from raftq.wire.documents import (
+    Document,
+    ListReply,
+    QueueName,
+    QueuePath,
+    Reply,
+    Selector,
+    TopLevelReply,
+)
 
 MAX_SUBSCRIBERS: Final = 100  # of one topic
 MAX_SUBSCRIPTIONS: Final = 10_000
@@ -91,7 +99,7 @@ class Subscriber(Reply, kw_only=True):
     error: str = ""
 
 
-class Topic(Reply, kw_only=True):
+class TopicStatus(Reply, kw_only=True):
     """A topic. If you may not read it, it has no counts, and only the subscribers that you may read.
 
     ``backlog`` counts the messages that are due, and still owe a copy. ``delayed`` counts those that are not due yet.
@@ -107,8 +115,10 @@ class Topic(Reply, kw_only=True):
     more_unrouted: bool = False
 
 
-class TopicsReply(TopLevelReply, kw_only=True):
-    """The topics, sorted by name. ``more`` is true if ``limit`` has cut the list."""
+Topic = TopicStatus
 
-    topics: list[Topic]
-    more: bool = False
+
+class TopicsReply(ListReply, kw_only=True):
+    """The topics, sorted by name."""
+
+    topics: list[TopicStatus]

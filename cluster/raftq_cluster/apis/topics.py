@@ -37,7 +37,7 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     readable = await readable_names(service, names)
     topics = []
     for name in names:
-        topic = api.Topic(name=name, subscribers=[*map(_subscriber_of, by_topic[name])])
+        topic = api.TopicStatus(name=name, subscribers=[*map(_subscriber_of, by_topic[name])])
         if name in readable:
             reader = service.with_permissions(
                 READ, name
@@ -45,14 +45,14 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
             await _add_backlog(reader, topic)
             await _add_unrouted(call, reader, topic)
         topics.append(topic)
-    return index, api.TopicsReply(topics=topics, more=bool(more))
+    return index, api.TopicsReply(topics=topics, more=more)
 
 
 def _subscriber_of(it: api.Subscription) -> api.Subscriber:
     return api.Subscriber(queue=it.queue, in_code=it.in_code, set_by=it.set_by, since=it.since)
 
 
-async def _add_backlog(service: ServiceApi, topic: api.Topic) -> None:
+async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> None:
     # The list of subscriptions was read from the leader just before, so this node's state is recent.
     is_stale = service.shards is None
     found = (await service.read(Queues((), (topic.name,), 1), stale=is_stale)).value
@@ -64,7 +64,7 @@ async def _add_backlog(service: ServiceApi, topic: api.Topic) -> None:
             await _add_owed(service, topic)
 
 
-async def _add_owed(service: ServiceApi, topic: api.Topic) -> None:
+async def _add_owed(service: ServiceApi, topic: api.TopicStatus) -> None:
     query = Tasks(
         topic.name, "", (), api.MAX_OWED, False, "retrying", max_value_bytes=_MAX_READ_BYTES
     )
@@ -78,7 +78,7 @@ async def _add_owed(service: ServiceApi, topic: api.Topic) -> None:
         subscriber.error = errors.get(subscriber.queue, "")
 
 
-async def _add_unrouted(call: Call, service: ServiceApi, topic: api.Topic) -> None:
+async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus) -> None:
     """Count the messages that found no subscriber. All are older than any subscription, so skip the later records."""
     until = min([it.since + LEASE_MS for it in topic.subscribers], default=0)
     search = SearchRequest(

@@ -21,7 +21,8 @@ LISTS = {
     "queues": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "queues"),
     "job_counts": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "functions"),
     "trace": ({"header": "group=x"}, "jobs"),
-    "namespaces": ({}, "namespaces"),
+    "topics": ({}, "topics"),
+    "namespaces": ({"prefix": ["/mail/", "/shop/"]}, "namespaces"),
     "failures": ({}, "failures"),
     "durations": ({}, "queues"),
 }
@@ -29,8 +30,9 @@ QUEUES = ("/mail/a", "/mail/b", "/shop/a")
 
 
 async def fill(client):
-    """Give each of ``QUEUES`` a failed task, and three ready tasks and docs."""
+    """Give each of ``QUEUES`` a failed task, and three ready tasks and docs, and a topic."""
     for queue in QUEUES:
+        await client.subscriptions.add(f"{queue}/raftq-topics/t", queue)
         await client.put(queue)
         (task,) = await client.claim(queue)
         await client.dead_letter(task, "boom")

@@ -9,6 +9,7 @@ Json: TypeAlias = dict[str, Any]
 
 _NOW_MS: Final = 1_800_000_000_000
 _SUBSCRIPTION: Final = {"topic": "/shop/raftq-topics/paid", "queue": "/mail/receipt"}
+_SUBSCRIBED: Final = {"in_code": True, "set_by": "mail", "since": _NOW_MS}
 _SCHEDULE_NAME: Final[dict[str, Any]] = {"queue": "/shop/report", "key": "acme"}
 _SCHEDULE: Final[dict[str, Any]] = _SCHEDULE_NAME | {
     "group": "acme", "schedule": "0 3 * * *", "timezone": "Asia/Tokyo", "arguments": {"shop": "acme"}, "meta": {},
@@ -389,17 +390,20 @@ EXAMPLES: Final[dict[str, Example]] = {
             "topics": [
                 {
                     "name": _SUBSCRIPTION["topic"],
-                    "subscribers": [{"queue": _SUBSCRIPTION["queue"], "since": _NOW_MS}],
+                    "subscribers": [
+                        {"queue": _SUBSCRIPTION["queue"], **_SUBSCRIBED, "owed": 0, "error": ""}
+                    ],
                     "backlog": 0,
                     "delayed": 2,
                     "unrouted": 0,
+                    "more_unrouted": False,
                 }
             ]
         },
     ),
     "subscribe": Example(_SUBSCRIPTION, {"changed": True}),
     "unsubscribe": Example(_SUBSCRIPTION, {"changed": True}),
-    "subscriptions": Example({"path": "/shop"}, {"subscriptions": [_SUBSCRIPTION]}),
+    "subscriptions": Example({"path": "/shop"}, {"subscriptions": [_SUBSCRIPTION | _SUBSCRIBED]}),
     "delete_tasks": Example(
         {"queue": "/mail/out/err", "err": "no such mailbox"},
         {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},
