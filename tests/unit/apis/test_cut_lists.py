@@ -25,6 +25,7 @@ LISTS = {
     "namespaces": ({"prefix": ["/mail/", "/shop/"]}, "namespaces"),
     "failures": ({}, "failures"),
     "durations": ({}, "queues"),
+    "bottlenecks": ({"exact": ["/mail/a", "/mail/b", "/shop/a"]}, "bottlenecks"),
 }
 QUEUES = ("/mail/a", "/mail/b", "/shop/a")
 

@@ -17,7 +17,9 @@ from raftq_cluster.servers.http.openapi import openapi_document
 WITHOUT_SELECTORS = {"claim", "modify", "set_schedule", "start_workflow", "configure", "transfer"}
 NEVER_SELECTORS = {"cursor", "idempotency_key", "consistency", "sort"}
 OTHER_FIELDS = {
-    **dict.fromkeys(("queues", "job_counts", "durations", "namespaces"), ("prefix",)),
+    **dict.fromkeys(
+        ("queues", "job_counts", "durations", "bottlenecks", "namespaces"), ("prefix",)
+    ),
     **dict.fromkeys(
         ("schedules", "schedule", "pause_schedule", "resume_schedule", "trigger_schedule"), ("key",)
     ),

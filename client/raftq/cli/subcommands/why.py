@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from raftq.wire.diagnosis import Bottleneck
 
 
-def rate_text(per_s: float | None) -> str:
+def rate_text(per_s: object) -> str:
     """Return the cell for a throughput, which a node does not know right after its start."""
-    return "-" if per_s is None else f"{per_s:.1f}"
+    return f"{per_s:.1f}" if isinstance(per_s, float) else "-"
 
 
 BOTTLENECKS: Final = TableLayout(

@@ -93,9 +93,7 @@ async def find_problems(
     )
     unpolled = _unpolled_functions(status, claimable, workers, now_ms)
     unpolled = [queue for queue in unpolled if not _has_recent_claims(service, queue)]
-    active = [
-        queue for queue in queues if not is_on_hold(queue) and role_of(queue.name) != "schedules"
-    ]
+    active = [it for it in queues if not is_on_hold(it) and role_of(it.name) != "schedules"]
     maybe_late = [queue for queue in active if queue not in unserved and queue not in unpolled]
     stuck, explained = await workflow_problems(service, now_ms, only)
     of_topics, postponed = await topic_problems(service, queues, now_ms, only)

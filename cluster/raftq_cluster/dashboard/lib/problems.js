@@ -15,6 +15,7 @@ const target = ({ kind, queue: name, error }) => {
   if (kind === 'workers_stalled') return [queuePage(name, 'running'), 'View tasks']
   if (kind === 'schedule_overdue') return [schedulesPage({ path: appOf(name) }), 'View schedules']
   if (kind === 'schedule_skipping') return [schedulesPage({ path: name }), 'View schedules']
+  if (['topic_blocked', 'subscription_unused'].includes(kind)) return ['topics.html', 'View topics']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
   if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']

@@ -186,3 +186,8 @@ def test_queries_name_snooze_of_shared_limit(scope: Any) -> None:
     (row,) = table.ask(Queues((), ("/a/y",), 1))
     (group,) = table.ask(Groups("/a/y", group=task.group))
     assert (row.limit_wait or group.limit_wait).pause.reason == "HTTP 429"
+
+
+def test_queries_name_no_shared_limit_for_queue_without_one() -> None:
+    (group,) = backlog("g").ask(Groups("/a", group="g"))
+    assert group.limit_wait is None
