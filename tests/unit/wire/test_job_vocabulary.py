@@ -10,14 +10,24 @@ from raftq.wire.job_header import (
     only_fields,
     raw_result,
 )
-from raftq.wire.jobs import stored_key
-from raftq.wire.names import queues_of, role_of, work_queue_of
+from raftq.wire.jobs import record_id, stored_key
+from raftq.wire.names import is_topic, queues_of, role_of, work_queue_of
 
 
 def test_queues_of_has_each_role_of_one_function():
     queues = queues_of("/shop/mail")
     assert [role_of(it) for it in queues] == ["work", "dead_letter", "done"]
     assert {work_queue_of(it) for it in queues} == {"/shop/mail"}
+
+
+def test_is_topic_accepts_only_work_queues_directly_below_the_topics():
+    topic = "/shop/raftq-topics/paid"
+    others = [*queues_of(topic)[1:], f"{topic}/x", "/shop/raftq-topics/err", "/my-raftq-topics/a"]
+    assert list(filter(is_topic, [topic, *others])) == [topic]
+
+
+def test_record_id_is_the_one_that_released_workers_use():
+    assert record_id("mail") == "1eda780f5c3d4948"
 
 
 def test_decode_header_never_raises():

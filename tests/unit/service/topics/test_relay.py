@@ -69,6 +69,14 @@ async def test_relay_does_no_work_while_nothing_is_due(node, monkeypatch):
     assert (reads, node.backend.status().index) == ([], index)
 
 
+async def test_relay_leaves_no_timer_after_the_last_message(node):
+    await node.publish(1)
+    await node.ask("modify", inserts=[{"queue": MAIL, "delay_ms": 1_000}])
+    index = node.backend.status().index
+    await node.after(HOUR_MS)
+    assert node.backend.status().index == index
+
+
 async def test_relay_wakes_when_topic_is_resumed(node):
     await node.subscribe(MAIL)
     await node.ask("configure", pattern="/shop/*", paused=True)
