@@ -69,6 +69,8 @@ def test_each_page_opens_and_actions_work(deployed: Shop) -> None:
         "record": ({"id": failed.id}, "KeyError: sku"),
         "schedules": ({}, "report"),
         "schedule": ({"queue": "/shop/report"}, "Next times"),
+        "topics": ({}, "No topics yet"),
+        "trace": ({"header": "order=1"}, "0 jobs found"),
         "workers": ({}, refund.queue),
         "cluster": ({}, "Durability"),
         "token": ({}, "has full access"),

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, Reason
 from raftq.wire.events import RATE_WINDOW_S
-from raftq.wire.names import role_of
+from raftq.wire.names import is_topic, role_of
 from raftq_cluster.apis.diagnostics import waiting_reasons as reasons
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, QueueStats
@@ -99,6 +99,9 @@ class _Finder:
     async def _of_queue(self, queue: QueueStats) -> Reason:
         if role_of(queue.name) == "dead_letter":
             return Reason(code="failed", text="its tasks have failed permanently")
+        if is_topic(queue.name) and not queue.paused:
+            text = "the nodes have not copied its messages to the subscribers yet"
+            return Reason(code="busy", text=text, do="if they keep waiting: raftq check")
         service, now_ms = self._service, self._now_ms
         # A group's limit explains the queue only if it holds back most of the backlog.
         groups = (

@@ -3,13 +3,19 @@ import { html } from './html.js'
 import { count, exact } from './format.js'
 import { queue } from './icons.js'
 import { section, table } from './components.js'
-import { get } from './api.js'
+import { ApiError, get } from './api.js'
 import { queuePage } from './navigation/routes.js'
 
 const MAX_LIMITS = 50
 
-export const bottlenecksOf = async (names) => (await get('/v1/bottlenecks', { exact: names })).bottlenecks
-export const sharedLimits = () => get('/v1/bottlenecks', { limit: MAX_LIMITS })
+// The pages are useful without the answer, which a shard cannot give if it is down or runs an earlier version.
+const ask = (query) => get('/v1/bottlenecks', query).catch((error) => {
+  if (!(error instanceof ApiError)) throw error
+  return { bottlenecks: [], isUnknown: true }
+})
+
+export const bottlenecksOf = async (names) => (await ask({ exact: names })).bottlenecks
+export const sharedLimits = () => ask({ limit: MAX_LIMITS })
 
 export const throughput = ({ started_per_s: rate }) =>
   rate !== null && html`Throughput: <b>${rate.toFixed(1)} starts per second</b>.`
@@ -27,5 +33,8 @@ const row = ({ name, ready, running, started_per_s: rate, text }) => html`
 export const bottleneckTable = (noun, rows) => table('bottlenecks',
   [[noun], ['Waiting', 'n'], ['Running', 'n wide'], ['Starts/s', 'n'], ['Why not faster', 'wide']], rows.map(row))
 
-export const limitsSection = ({ bottlenecks, more }) => bottlenecks.length > 0
-  && section('Shared limits', more && `the first ${exact(MAX_LIMITS)}`, bottleneckTable('Limit', bottlenecks))
+export function limitsSection({ bottlenecks, more, isUnknown }) {
+  if (isUnknown) return html`<p class="note foot">The shared limits cannot be listed at present.</p>`
+  return bottlenecks.length > 0
+    && section('Shared limits', more && `the first ${exact(MAX_LIMITS)}`, bottleneckTable('Limit', bottlenecks))
+}
