@@ -28,13 +28,14 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from typing import Final
 
-from raftq.wire.names import prefix_of
+from raftq.wire.names import is_topic, prefix_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.limits import group_rates
 from raftq_cluster.core.handlers.store import queue_settings
 from raftq_cluster.core.outcomes import Done, Outcome, Plan, Refused
+from raftq_cluster.core.rules import TOPICS
 from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of, queues_of
-from raftq_cluster.core.snapshots.snapshot import SETTING, TOKEN_BUCKET, Record
+from raftq_cluster.core.snapshots.snapshot import QUEUE, SETTING, TOKEN_BUCKET, Record
 from raftq_cluster.core.state import MachineError, State
 from raftq_cluster.core.tables.indexes.rate_tokens import is_group_key
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -125,6 +126,9 @@ def _part(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
     """Load part ``move.number`` of the prefix's data, unless that part was loaded before."""
     if not _is_current(row, move) or move.number > row.parts:
         return _OUT_OF_DATE
+    if move.log_format < TOPICS.log_format <= state.rules and _has_topic(move.records):
+        detail = f"the shard {row.target} would take a queue for a topic, and finish its tasks"
+        return Refused(IMPOSSIBLE, f"{detail}: first run 'raftq cluster upgrade' in {move.source}")
     if move.number == row.parts:
         tasks_before = len(state.tasks)
         try:
@@ -137,6 +141,10 @@ def _part(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
         tasks = row.tasks + len(state.tasks) - tasks_before
         state.prefixes.put(row._replace(parts=row.parts + 1, tasks=tasks))
     return _DONE
+
+
+def _has_topic(records: Sequence[Record]) -> bool:
+    return any(record[0] == QUEUE and is_topic(work_queue_of(record[1])) for record in records)
 
 
 def _apply_limits(state: State, records: Sequence[Record]) -> None:

@@ -78,6 +78,13 @@ def test_begin_refuses_copy_of_newer_log_format():
     assert step(table, "begin", log_format=table.machine.rules) == Done()
 
 
+def test_part_refuses_a_queue_from_before_topics_that_has_the_name_of_one():
+    table, records = DocTable(), [(snapshot.QUEUE, "/ns/raftq-topics/old", 2, False)]
+    assert step(table, "begin") == Done()
+    assert "cluster upgrade" in step(table, "part", records=records, log_format=1).detail
+    assert step(table, "part", records=records, log_format=2) == Done()
+
+
 def test_fence_refuses_every_operation_on_the_prefix_without_storing_its_key():
     table = DocTable()
     table.enq("/ns")
