@@ -261,12 +261,13 @@ def function_names(path: Path) -> Iterator[str]:
 def test_raft_rules_name_existing_functions_and_tests() -> None:
     backend = Path("cluster/raftq_cluster/backends/raft")
     section = (ROOT / backend / "DESIGN.md").read_text("utf-8").split("\n## ")[1]
-    rows = [line.split("|")[2:4] for line in section.splitlines() if line.startswith("|")][2:]
+    tables = [part.splitlines()[2:] for part in section.split("\n\n") if part.startswith("|")]
+    rows = [line.split("|")[2:4] for table in tables for line in table]
     in_backend = [path for path in modules() if path.is_relative_to(backend)]
     functions = {name for path in in_backend for name in function_names(path)}
     test_modules = [path for path in modules() if path.name.startswith("test_")]
     tests = {name for path in test_modules for _, name, _ in facts(path).functions}
-    assert 20 <= len(rows) <= 30
+    assert 20 <= len(tables[0]) <= 30
     assert {name.strip(" `") for cell, _ in rows for name in cell.split(",")} - functions == set()
     assert {test.strip(" `") for _, test in rows} - tests == set()
 

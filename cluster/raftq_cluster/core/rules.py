@@ -57,6 +57,7 @@ MAX_DELAY: Final = Feature(
     ("InsertOptions.max_delay_ms", "OptionalFields.due_by"),
 )
 TOPICS: Final = Feature(2, "Nodes deliver the messages of topics.")
+FOLLOWER_COMMITS: Final = Feature(2, "With three voters, requests at a follower are faster.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -67,4 +68,5 @@ FEATURES: Final[Sequence[Feature]] = (
     SHARED_LIMITS,
     MAX_DELAY,
     TOPICS,
+    FOLLOWER_COMMITS,
 )

@@ -78,6 +78,11 @@ class ConfigLog:
         return self._lists[-1].log_index
 
     @property
+    def applied_format(self) -> int:
+        """The format as of the last applied entry. Unlike ``log_format``, no truncation can lower it."""
+        return self._formats[0].number
+
+    @property
     def member_lists(self) -> tuple[Configuration, ...]:
         """The member lists that a truncation could make current again, oldest first, followed by the current list."""
         return tuple(self._lists)

@@ -17,6 +17,7 @@ A follower's reply repeats two numbers from the leader's message: ``epoch`` (see
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftq_cluster.backends.raft.consensus.commit_offers import CommitOffers
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.configuration import Configuration, find, majority_of
 from raftq_cluster.backends.raft.consensus.elections import Elections
@@ -31,11 +32,13 @@ from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,
     AppendReject,
+    CommitOffer,
     HeartbeatAck,
     HigherTerm,
     Message,
     PreVoteReply,
     PreVoteRequest,
+    ReadIndexInTerm,
     ReadIndexReply,
     ReadIndexRequest,
     TimeoutNow,
@@ -63,23 +66,18 @@ class Consensus:
         self.me = me
         self._log = log
         self._send = send
-        self._monotonic = environment.monotonic
+        self._monotonic = monotonic = environment.monotonic
+        random = environment.random.random
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
         self.lacks_disk_space = False  # True if our disk had no room for the latest entries
         self._new_log_format = environment.new_log_format
         self.raft = RaftWrapper(
-            me,
-            log,
-            self,
-            timing=environment.timing,
-            monotonic=environment.monotonic,
-            random=environment.random.random,
+            me, log, self, timing=environment.timing, monotonic=monotonic, random=random
         )
         self.reads = ReadIndex(send)
-        self.elections = Elections(
-            me, log, send, environment.monotonic, environment.random.random, environment.may_lead
-        )
+        self.offers = CommitOffers(me, log, self.raft)
+        self.elections = Elections(me, log, send, monotonic, random, environment.may_lead)
         self.replication = Replication(log, send, snapshots)
         self._connected: set[str] = set()  # the peers to which this node can send
         self.voters = [member.id for member in log.members if member.voter]
@@ -108,6 +106,7 @@ class Consensus:
             AppendEntries: self._on_append,
             AppendAck: self._on_ack,
             AppendReject: self._on_reject,
+            CommitOffer: self.offers.on_offer,
             HeartbeatAck: self._on_heartbeat_ack,
             HigherTerm: self._on_higher_term,
             PreVoteRequest: self._on_pre_vote_request,
@@ -116,6 +115,7 @@ class Consensus:
             VoteReply: self._on_vote,
             TimeoutNow: self._on_timeout_now,
             ReadIndexRequest: self._on_read_index_request,
+            ReadIndexInTerm: self._on_read_index_in_term,
             ReadIndexReply: self._on_read_index_reply,
         }
 
@@ -144,9 +144,10 @@ class Consensus:
 
     @property
     def needs_peer_acks(self) -> bool:
-        """Whether this node is a leader that cannot commit more until a peer acknowledges more entries."""
-        is_leading_peers = bool(self.leading_term) and not self.is_alone
-        return is_leading_peers and not self.replication.any_match_above(self.raft.commit_index)
+        """Whether this node is a leader that cannot commit or offer more until a peer acknowledges more entries."""
+        if not self.leading_term or self.is_alone:
+            return False
+        return not (self.replication.any_match_above(self.raft.commit_index) or self._due_offers())
 
     def is_recently_active(self, peer: str) -> bool:
         """Return whether a peer is connected and has replied to this leader within an election timeout."""
@@ -215,6 +216,7 @@ class Consensus:
         raft = self.raft
         # The commit index is capped at what is on disk, so raise it again in case a sync has finished.
         raft.raise_commit(self._verified_commit)
+        self.offers.take(self._following_term, self._verified)
         if self.leading_term and raft.is_leader and raft.commit_index < self._log.durable_index:
             self._advance_commit()
         if raft.due_in_s() <= 0:
@@ -249,6 +251,7 @@ class Consensus:
         self.leading_term = term
         self.reads.end_leadership()
         if term:
+            self.reads.ask_again(self.raft.commit_index)
             self.replication.begin(self.peers(), self._connected.__contains__, self._monotonic())
             self._last_append = None
             # Every new leader begins by appending a no-op. If that is at index 1, the cluster is new, so also append
@@ -278,7 +281,8 @@ class Consensus:
         else:
             self._send_ack()
             if self.reads.is_waiting and (leader := self.leader):
-                self.reads.ask(leader, self._monotonic())
+                term = self.raft.term if self.offers.is_understood else None
+                self.reads.ask(leader, self._monotonic(), term)
         if self.elections.unsent:
             self.elections.send_queued(self.raft)
 
@@ -288,7 +292,9 @@ class Consensus:
         # Confirm no reads until this leader's initial no-op is committed. Before that, its commit index may be out of
         # date (Raft thesis 6.4).
         if reads.is_waiting and raft.commit_index >= raft.noop_index:
-            reads.begin_round(raft.commit_index)
+            reads.begin_round(self.offers.read_index)
+        for peer in self._due_offers():
+            self.replication.send_offer(peer, self.offers.make())
         self.replication.push(
             raft.term,
             raft.commit_index,
@@ -298,6 +304,13 @@ class Consensus:
         )
         self._is_heartbeat_due = False
         self.confirm_reads()
+
+    def _due_offers(self) -> list[str]:
+        """Return the followers whose clients wait, and that could commit more if they were offered the durable log."""
+        index = self._log.durable_index
+        if index <= self.raft.commit_index:
+            return []
+        return self.replication.waiting_below(self.offers.partners(), index)
 
     def confirm_reads(self) -> None:
         """Confirm each waiting read if a majority of the voters has acknowledged its ReadIndex round."""
@@ -371,6 +384,7 @@ class Consensus:
             [member.id for member in others if not member.voter],
         )
         self.elections.set_voters(self.voters)
+        self.offers.set_voters(self.voters)
         if self.leading_term:
             self.replication.set_peers(
                 self.peers(), self._connected.__contains__, self._monotonic()
@@ -434,6 +448,7 @@ class Consensus:
         self.lacks_disk_space = False
         self._verified = self._acked = self._acked_read_round = 0
         self._last_append = None
+        self.reads.ask_again(self.raft.commit_index)
 
     def _may_truncate(self, term: int, prev_index: int) -> bool:
         """Return whether the leader of the given term may replace this node's entries after ``prev_index``.
@@ -546,7 +561,17 @@ class Consensus:
 
     def _on_read_index_request(self, peer: str, request: ReadIndexRequest) -> None:
         if self.is_leader:
-            self.reads.on_request(peer, request)
+            self.reads.on_request(peer, request.number)
+
+    def _on_read_index_in_term(self, peer: str, request: ReadIndexInTerm) -> None:
+        """Reply at once if the request itself shows that a majority still follows this leader."""
+        raft = self.raft
+        is_established = raft.commit_index >= raft.noop_index
+        if request.term == raft.term and is_established and peer in self.offers.partners():
+            self._send(peer, ReadIndexReply(request.number, self.offers.read_index))
+            self.replication.await_commit(peer, self.offers.read_index)
+        elif self.is_leader:
+            self.reads.on_request(peer, request.number)
 
     def _on_read_index_reply(self, _peer: str, reply: ReadIndexReply) -> None:
         self.reads.on_response(reply.number, reply.read_index)

@@ -24,7 +24,12 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final, NamedTuple
 
-from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIndexRequest
+from raftq_cluster.backends.raft.messages import (
+    Message,
+    ReadIndexInTerm,
+    ReadIndexReply,
+    ReadIndexRequest,
+)
 
 # A follower retries after this long without a reply, because its request may have been lost or sent to a former leader.
 RETRY_S: Final = 0.2
@@ -40,8 +45,7 @@ class _ReadRequest(NamedTuple):
 
 class _Round(NamedTuple):
     number: int
-    # The leader's commit index when the round began, which is the read index of these requests.
-    commit: int
+    read_index: int  # of these requests, as of the beginning of the round
     requests: list[_ReadRequest]
 
 
@@ -97,15 +101,15 @@ class ReadIndex:
 
     # --- at the leader ------------------------------------------------------------------------
 
-    def on_request(self, peer: str, request: ReadIndexRequest) -> None:
+    def on_request(self, peer: str, number: int) -> None:
         """Queue a follower's request. If the queue is full, drop it; the follower will ask again."""
         if len(self._requests) < MAX_READ_REQUESTS:
-            self._requests.append(_ReadRequest(peer, request.number))
+            self._requests.append(_ReadRequest(peer, number))
 
-    def begin_round(self, commit: int) -> None:
+    def begin_round(self, read_index: int) -> None:
         """Begin a round of confirming this node's leadership, for all new reads and requests.
 
-        ``commit`` is the commit index. It must have reached the no-op entry that began this leader's term.
+        The commit index must have reached the no-op entry that began this leader's term.
         """
         self._requeue_unconfirmed()
         if not (self._new_reads or self._requests):
@@ -116,7 +120,7 @@ class ReadIndex:
             self._asked.append(_AskedReads(self._last_number, self._new_reads))
             self._requests.append(_ReadRequest(_THIS_NODE, self._last_number))
             self._new_reads = []
-        self._rounds.append(_Round(self.round, commit, self._requests))
+        self._rounds.append(_Round(self.round, read_index, self._requests))
         self._requests = []
 
     def confirm(self, heard_round: int) -> None:
@@ -125,9 +129,9 @@ class ReadIndex:
             confirmed = self._rounds.pop(0)
             for peer, number in confirmed.requests:
                 if peer == _THIS_NODE:
-                    self.on_response(number, confirmed.commit)
+                    self.on_response(number, confirmed.read_index)
                 else:
-                    self._send(peer, ReadIndexReply(number, confirmed.commit))
+                    self._send(peer, ReadIndexReply(number, confirmed.read_index))
 
     def end_leadership(self) -> None:
         """Drop all rounds and the followers' requests. This node's own reads will ask the next leader."""
@@ -155,10 +159,11 @@ class ReadIndex:
 
     # --- at a follower ------------------------------------------------------------------------
 
-    def ask(self, leader: str, now_s: float) -> None:
+    def ask(self, leader: str, now_s: float, term: int | None = None) -> None:
         """Send the leader one request for all new reads, or a retry after ``RETRY_S`` without a reply.
 
         A stream of new reads postpones that retry. This is harmless, because a reply also covers all earlier requests.
+        The request names ``term``, this node's current one, unless that is None.
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
@@ -169,8 +174,9 @@ class ReadIndex:
         self._new_reads = [future for future in self._new_reads if not future.done()]
         if not (self._new_reads or is_retry):
             return
-        self._last_number += 1
-        if self._send(leader, ReadIndexRequest(self._last_number)):
+        number = self._last_number = self._last_number + 1
+        request = ReadIndexRequest(number) if term is None else ReadIndexInTerm(number, term)
+        if self._send(leader, request):
             self._asked_s = now_s
             if self._new_reads:
                 self._asked.append(_AskedReads(self._last_number, self._new_reads))
@@ -191,6 +197,13 @@ class ReadIndex:
             return
         while self._asked and self._asked[0].number <= number:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
+
+    def ask_again(self, commit: int) -> None:
+        """Ask a new leader about the reads that wait for an index above ``commit``, which its log may never reach."""
+        for confirmed in self._applying:
+            if confirmed.read_index > commit:
+                self._new_reads += confirmed.reads
+        self._applying = [it for it in self._applying if it.read_index <= commit]
 
     def release(self, applied: int) -> None:
         """Complete the reads whose confirmed index is at most ``applied``."""

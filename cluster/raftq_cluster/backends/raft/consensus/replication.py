@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol, TypeAlias
 
 from raftq_cluster.backends.raft.consensus.wrapper_api import Log
-from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
+from raftq_cluster.backends.raft.messages import AppendEntries, CommitOffer, LogRow, Message
 
 # Limits of one AppendEntries message: as much as a follower can sync quickly. A single larger entry is sent alone.
 MAX_APPEND_BYTES: Final = 1 << 20
@@ -75,6 +75,7 @@ class Progress:
         "is_up",
         "match",
         "next",
+        "offered",
         "round",
         "sent_bytes",
         "sent_commit",
@@ -95,6 +96,12 @@ class Progress:
         self.sent_round = 0  # the last ReadIndex round that was sent
         # Clients of this follower may be waiting for entries to commit. This is the index of the latest such entry.
         self.awaited = 0
+        self.offered = 0  # the index of the last ``CommitOffer`` that was sent
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the follower's clients wait for an entry that it cannot commit by what it has been sent."""
+        return self.awaited > self.sent_commit and self.awaited > self.offered
 
     def rewind(self, next_index: int) -> None:
         """Restart replication to this follower at ``next_index``, in the state PROBE.
@@ -105,7 +112,7 @@ class Progress:
         self.epoch += 1
         self.state = PROBE
         self.sent_bytes = 0
-        self.sent_commit = 0
+        self.sent_commit = self.offered = 0
 
 
 class Replication:
@@ -208,7 +215,18 @@ class Replication:
         """Arrange to tell the peer as soon as entry ``index`` commits, because its clients wait for that entry."""
         progress = self._peers.get(peer)
         if progress is not None:
-            progress.awaited = index
+            progress.awaited = max(progress.awaited, index)
+
+    def waiting_below(self, peers: Iterable[str], index: int) -> list[str]:
+        """Return those of ``peers`` whose clients wait for a commit, and that have not been offered ``index``."""
+        return [
+            it for it in peers if self._peers[it].is_waiting and self._peers[it].offered < index
+        ]
+
+    def send_offer(self, peer: str, offer: CommitOffer) -> None:
+        """Send an offer, which takes the place of the message that would announce its commit."""
+        if self._send(peer, offer):
+            self._peers[peer].offered = offer.index
 
     def push(
         self, term: int, commit: int, round_: int, now_s: float, *, is_heartbeat: bool
@@ -219,7 +237,7 @@ class Replication:
         go to a peer, an empty append delivers these values when the peer needs them:
 
         - A new ReadIndex round is sent at once.
-        - A new commit index is sent at once if the peer's clients are waiting for an entry.
+        - A new commit index is sent at once if the peer's clients are waiting for an entry that it was not offered.
         - Otherwise a new commit index is delayed until ``notice_due_s``, when the engine calls this method again.
         """
         is_notice_due = now_s >= self.notice_due_s
@@ -242,7 +260,7 @@ class Replication:
             if commit <= progress.sent_commit and round_ <= progress.sent_round:
                 # The peer has already been sent the current commit index and read round.
                 continue
-            if must_send or is_notice_due or progress.awaited > progress.sent_commit:
+            if must_send or is_notice_due or progress.is_waiting:
                 self._send_append(peer, progress, leader_state, (), wants_ack=False)
             else:
                 is_notice_delayed = True

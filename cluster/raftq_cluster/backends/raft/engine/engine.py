@@ -192,7 +192,8 @@ class Engine:
     def can_read_locally(self) -> bool:
         """Whether the local state is known to be up to date without ReadIndex, because this node is the only voter."""
         is_leading_alone = self.consensus.is_alone and self.consensus.is_leader and self.is_serving
-        return is_leading_alone and self.raft.last_applied == self.raft.commit_index
+        # A follower that has just been removed may have committed an offer.
+        return is_leading_alone and self.raft.last_applied == self.consensus.offers.read_index
 
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.

@@ -14,6 +14,7 @@ from raftq_cluster.backends.raft.messages import (
     AppendReject,
     HeartbeatAck,
     HigherTerm,
+    ReadIndexInTerm,
     ReadIndexReply,
     ReadIndexRequest,
 )
@@ -131,7 +132,7 @@ async def test_read_of_deposed_leader_asks_next_leader(subject):
     await n1.give("n2", append(2, after=(1, 1), rows=noops(2), commit=2))
     await n1.give("n3", HeartbeatAck(1, 1))
     assert not read.done()
-    (request,) = n1.sent("n2", ReadIndexRequest)
+    (request,) = n1.sent("n2", ReadIndexInTerm)
     await n1.give("n2", ReadIndexReply(request.number, 2))
     assert read.done()
 
@@ -154,7 +155,7 @@ async def test_follower_read_waits_until_read_index_replaces_conflicting_entry(s
     await n1.give("n3", append(2, after=(1, 1), commit=2))
     read = n1.engine.confirm()
     await n1.group.settle()
-    (request,) = n1.sent("n3", ReadIndexRequest)
+    (request,) = n1.sent("n3", ReadIndexInTerm)
     await n1.give("n3", ReadIndexReply(request.number, 2))
     assert not read.done()
     await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
@@ -169,7 +170,7 @@ async def test_follower_read_ignores_reply_to_request_before_restart(subject):
         await n1.give("n2", append(1))
         reads.append(n1.engine.confirm())
         await n1.group.settle()
-        numbers += [request.number for request in n1.sent("n2", ReadIndexRequest)]
+        numbers += [request.number for request in n1.sent("n2", ReadIndexInTerm)]
     assert isinstance(reads[0].exception(), StoppedError)
     for number in numbers[0], numbers[1] - 1, numbers[1] + 1:
         await n1.give("n2", ReadIndexReply(number, 0))
@@ -183,7 +184,7 @@ async def test_follower_read_ignores_reply_to_request_before_own_leadership(subj
     await n1.give("n2", append(1))
     n1.engine.confirm()
     await n1.group.settle()
-    (earlier,) = n1.sent("n2", ReadIndexRequest)
+    (earlier,) = n1.sent("n2", ReadIndexInTerm)
     await n1.follow(1)
     await n1.lead()
     await n1.acknowledge("n2")
@@ -191,7 +192,7 @@ async def test_follower_read_ignores_reply_to_request_before_own_leadership(subj
     await n1.give("n3", append(3, after=(2, 2)))
     read = n1.engine.confirm()
     await n1.group.settle()
-    (request,) = n1.sent("n3", ReadIndexRequest)
+    (request,) = n1.sent("n3", ReadIndexInTerm)
     assert request.number > earlier.number
     await n1.give("n2", ReadIndexReply(earlier.number, 0))
     assert not read.done()
@@ -204,9 +205,9 @@ async def test_follower_repeats_unanswered_read_request(subject):
     await n1.give("n2", append(1))
     n1.engine.confirm()
     await n1.group.pass_s(RETRY_S / 2)
-    assert len(n1.sent("n2", ReadIndexRequest)) == 1
+    assert len(n1.sent("n2", ReadIndexInTerm)) == 1
     await n1.group.pass_s(RETRY_S)
-    assert len(n1.sent("n2", ReadIndexRequest)) == 2
+    assert len(n1.sent("n2", ReadIndexInTerm)) == 2
 
 
 async def test_follower_echoes_only_rounds_of_its_leader(subject):
@@ -317,7 +318,7 @@ async def test_reads_of_one_turn_share_read_index_request(three):
     for _ in range(100):
         three["n2"].engine.confirm()
     await three.turn()
-    asked = [m for m in three.waiting("n2", "n1") if type(m).__name__ == "ReadIndexRequest"]
+    asked = [m for m in three.waiting("n2", "n1") if type(m).__name__ == "ReadIndexInTerm"]
     assert len(asked) == 1
 
 

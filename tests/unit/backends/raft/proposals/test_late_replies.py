@@ -8,8 +8,8 @@ from tests.support.virtual.engine_group import EngineGroup
 
 from raftq_cluster.backends.raft.engine.rpc import PeerRpc
 from raftq_cluster.backends.raft.messages import (
+    ReadIndexInTerm,
     ReadIndexReply,
-    ReadIndexRequest,
     RpcReply,
     RpcRequest,
 )
@@ -38,7 +38,7 @@ async def test_read_ignores_reply_to_earlier_process() -> None:
         for _ in range(4):
             await restart_n2(group)
             read = group["n2"].engine.confirm()
-            number = await number_of_held(group, ReadIndexRequest)
+            number = await number_of_held(group, ReadIndexInTerm)
             for late in earlier:
                 group.inject("n1", "n2", ReadIndexReply(late, 0))
             await group.settle()

@@ -13,8 +13,8 @@ from raftq_cluster.backends.raft.log_entries import config_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     ForwardProposals,
+    ReadIndexInTerm,
     ReadIndexReply,
-    ReadIndexRequest,
     SnapshotChunk,
     VoteReply,
     VoteRequest,
@@ -154,7 +154,7 @@ async def test_snapshot_completes_read_only_if_it_reaches_read_index(subject):
     await n1.give("n2", append(1))
     read = n1.engine.confirm()
     await n1.group.settle()
-    (request,) = n1.sent("n2", ReadIndexRequest)
+    (request,) = n1.sent("n2", ReadIndexInTerm)
     await n1.give("n2", ReadIndexReply(request.number, 5))
     for index in 4, 5:
         assert not read.done()

@@ -1,0 +1,249 @@
+"""If the leader and one follower are a majority, a request at that follower needs one round trip."""
+
+import pytest
+from tests.support.virtual.raft_operations import put
+from tests.support.virtual.raft_subject import append, members, noops
+
+from raftq_cluster.backends.raft.log_entries import config_command, format_command
+from raftq_cluster.backends.raft.messages import (
+    AppendEntries,
+    CommitOffer,
+    ForwardProposals,
+    HigherTerm,
+    ReadIndexInTerm,
+    ReadIndexReply,
+    ReadIndexRequest,
+)
+from raftq_cluster.codec.entries import encode_segment
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.rules import FIRST
+
+pytestmark = pytest.mark.asyncio
+
+
+async def forward(n1, peer, number=1):
+    proposal = (number, encode_segment([put(f"t{number}")]))
+    await n1.give(peer, ForwardProposals(n1.raft.term, 77, (proposal,)))
+
+
+async def test_follower_commits_offer_only_as_far_as_it_could_acknowledge(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    n1.node.auto_sync = False
+    await n1.give("n2", append(1, rows=noops(1, 1)))
+    await n1.give("n2", CommitOffer(1, 1))
+    assert n1.raft.commit_index == 0
+    await n1.sync()
+    assert n1.raft.commit_index == 1
+    await n1.give("n2", CommitOffer(1, 9))
+    await n1.give("n2", CommitOffer(1, 1))  # a late one takes nothing back
+    assert n1.raft.commit_index == 2
+    await n1.give("n2", append(1, after=(2, 1), rows=noops(1, 1)))
+    await n1.sync()
+    assert n1.raft.commit_index == 4
+
+
+async def test_follower_commits_no_offer_before_it_has_matched_the_log(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1)))
+    await n1.restart()
+    await n1.give("n2", append(1))
+    await n1.give("n2", CommitOffer(1, 1))
+    assert n1.raft.commit_index == 0
+    await n1.give("n2", append(1, after=(1, 1)))
+    assert n1.raft.commit_index == 1
+
+
+async def test_offer_ends_with_its_term(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    await n1.give("n2", CommitOffer(1, 1))
+    await n1.give("n3", append(2, rows=noops(2)))
+    await n1.give("n2", CommitOffer(1, 1))
+    assert n1.raft.commit_index == 0
+    await n1.give("n3", CommitOffer(2, 1))
+    assert n1.raft.commit_index == 1
+
+
+async def test_offer_is_void_once_follower_knows_a_later_term(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1)))
+    await n1.give("n3", HigherTerm(2))
+    await n1.give("n2", CommitOffer(1, 1))
+    assert n1.raft.commit_index == 0
+
+
+async def test_offer_commits_entry_of_earlier_term_only_with_one_of_current_term(subject):
+    n1 = subject()
+    await n1.give("n2", append(2, rows=noops(1)))
+    await n1.give("n2", CommitOffer(2, 2))
+    assert n1.raft.commit_index == 0
+    await n1.give("n2", append(2, after=(1, 1), rows=noops(2)))
+    assert n1.raft.commit_index == 2
+
+
+@pytest.mark.parametrize(
+    ("voters", "peer", "offers"), [(2, "n2", 1), (3, "n2", 1), (3, "n4", 0), (4, "n2", 0)]
+)
+async def test_leader_offers_only_to_voter_with_which_it_is_a_majority(
+    subject, voters, peer, offers
+):
+    n1 = subject(voters, 1)
+    await n1.lead()
+    await n1.acknowledge("n2", "n3")
+    n1.node.auto_sync = False
+    await forward(n1, peer)
+    assert n1.sent(peer, CommitOffer) == []
+    await n1.sync()
+    offer = CommitOffer(n1.raft.term, n1.node.disk.memory.last_index)
+    assert n1.sent(peer, CommitOffer) == [offer] * offers
+    assert n1.sent("n3", CommitOffer) == []  # it has no client that waits
+
+
+async def test_offer_replaces_the_commit_notice_and_is_repeated_after_a_reconnect(subject):
+    n1 = subject()
+    await n1.serve()
+    await forward(n1, "n2")
+    n1.group.cut("n1", "n2")
+    n1.group.connect("n1", "n2")
+    await n1.group.settle()
+    assert len(n1.sent("n2", CommitOffer)) == 1
+    appends = n1.sent("n2", AppendEntries)
+    await n1.acknowledge("n3")
+    assert n1.sent("n2", AppendEntries) == appends
+
+
+async def test_leader_skips_no_round_trip_while_members_change(subject):
+    n1 = subject()
+    await n1.serve()
+    change = n1.engine.append_config(config_command(members(3, 1)))
+    await forward(n1, "n2")
+    await n1.give("n2", ReadIndexInTerm(1, n1.raft.term))
+    assert n1.sent("n2", CommitOffer) == n1.sent("n2", ReadIndexReply) == []
+    await n1.acknowledge("n3", index=change)
+    await n1.give("n2", ReadIndexInTerm(2, n1.raft.term))
+    assert len(n1.sent("n2", CommitOffer)) == len(n1.sent("n2", ReadIndexReply)) == 1
+
+
+async def test_leader_that_is_no_voter_has_no_partner(subject):
+    n1 = subject(4)
+    await n1.lead()
+    await n1.acknowledge("n2", "n3")
+    n1.engine.consensus.offers.set_voters(["n2", "n3", "n4"])
+    assert n1.engine.consensus.offers.partners() == []
+
+
+async def test_read_waits_for_offered_entry(subject):
+    n1 = subject()
+    await n1.serve()
+    await forward(n1, "n2")  # from now on, n2 may have responded to its client
+    (offer,) = n1.sent("n2", CommitOffer)
+    read = n1.engine.confirm()
+    await n1.echo_round("n3")
+    await n1.give("n3", ReadIndexInTerm(5, n1.raft.term))
+    assert n1.sent("n3", ReadIndexReply) == [ReadIndexReply(5, offer.index)]
+    assert n1.sent("n3", CommitOffer) == [offer]  # so that its read need not wait for a notice
+    assert not read.done()
+    await n1.acknowledge("n2")
+    assert read.done()
+
+
+async def test_sole_voter_reads_no_state_older_than_its_offer(subject):
+    n1 = subject(2)
+    await n1.serve()
+    await forward(n1, "n2")
+    n1.engine.append_config(config_command(members(1)))
+    assert not n1.engine.can_read_locally
+    await n1.group.settle()
+    assert n1.engine.can_read_locally
+
+
+async def test_read_asks_new_leader_if_its_offered_entry_is_lost(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1), commit=1))
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    (asked,) = n1.sent("n2", ReadIndexInTerm)
+    assert asked.term == 1
+    await n1.give("n2", ReadIndexReply(asked.number, 9))
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
+    assert not read.done()
+    (asked,) = n1.sent("n3", ReadIndexInTerm)
+    await n1.give("n3", ReadIndexReply(asked.number, 2))
+    assert read.done()
+
+
+async def test_new_leader_confirms_its_own_read_whose_offered_entry_is_lost(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1), commit=1))
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    await n1.give("n2", ReadIndexReply(n1.sent("n2", ReadIndexInTerm)[0].number, 9))
+    await n1.follow(1)
+    await n1.serve()
+    assert not read.done()
+    await n1.echo_round("n3")
+    assert read.done()
+
+
+async def test_offers_of_an_earlier_term_do_not_raise_the_read_index(subject):
+    n1 = subject()
+    await n1.serve()
+    await forward(n1, "n2")
+    await n1.give("n3", HigherTerm(n1.raft.term + 1))
+    assert n1.engine.consensus.offers.read_index == n1.raft.commit_index
+
+
+@pytest.mark.parametrize(
+    ("voters", "peer", "lead", "replies"),
+    [(3, "n2", 0, 1), (3, "n2", -1, 0), (3, "n2", 1, 0), (3, "n4", 0, 0), (4, "n2", 0, 0)],
+)
+async def test_request_confirms_its_own_read_if_two_are_a_majority(
+    subject, voters, peer, lead, replies
+):
+    n1 = subject(voters, 1)
+    await n1.lead()
+    await n1.acknowledge("n2", "n3")
+    await n1.give(peer, ReadIndexInTerm(1, n1.raft.term + lead))
+    assert len(n1.sent(peer, ReadIndexReply)) == replies
+    await n1.echo_round("n2", "n3")
+    assert n1.sent(peer, ReadIndexReply) == [ReadIndexReply(1, n1.raft.commit_index)]
+
+
+async def test_request_confirms_no_read_at_a_follower_or_a_new_leader(subject):
+    n1 = subject()
+    await n1.follow(1)
+    await n1.give("n3", ReadIndexInTerm(1, 1))
+    await n1.lead()
+    await n1.give("n3", ReadIndexInTerm(2, n1.raft.term))
+    assert n1.sent("n3", ReadIndexReply) == []
+    await n1.acknowledge("n2")
+    await n1.echo_round("n2")
+    assert [reply.number for reply in n1.sent("n3", ReadIndexReply)] == [2]
+
+
+@pytest.fixture
+def in_format_1(monkeypatch):
+    def old_machine():
+        machine = Machine()
+        machine.rules = FIRST
+        return machine
+
+    monkeypatch.setattr("tests.support.virtual.engine_group.Machine", old_machine)
+
+
+@pytest.mark.usefixtures("in_format_1")
+async def test_format_1_has_neither_offers_nor_terms_in_read_requests(subject):
+    n1 = subject()
+    await n1.give("n2", append(1))
+    n1.engine.confirm()
+    await n1.group.settle()
+    assert (len(n1.sent("n2", ReadIndexRequest)), n1.sent("n2", ReadIndexInTerm)) == (1, [])
+    await n1.follow(1)
+    await n1.serve()
+    upgrade = n1.engine.append_config(format_command(2))
+    await forward(n1, "n2")
+    assert n1.sent("n2", CommitOffer) == []
+    await n1.acknowledge("n3", index=upgrade)
+    await n1.give("n3", HigherTerm(0))  # any message begins a round
+    assert len(n1.sent("n2", CommitOffer)) == 1
