@@ -109,6 +109,17 @@ def test_pause_on_dead_letters_job_that_fails_while_others_succeed():
     assert [at for at, _ in partner.calls] == [1_000, 1_000]
 
 
+def test_pause_on_runs_job_that_waits_behind_several_poison_jobs():
+    partner = Partner(rate="10/s", pause_on=ConnectionError)
+    partner.error_of = lambda item: ConnectionError() if item == "poison" else None
+    with partner.jobs as jobs:
+        for _ in range(4):
+            partner.charge.options(priority=1).enqueue("poison")
+        partner.charge.enqueue("healthy")
+        jobs.advance("1m")
+    assert len(partner.calls) == 1
+
+
 @pytest.mark.parametrize(
     ("error", "state"),
     [
@@ -177,6 +188,20 @@ def test_outage_detector_ignores_successes_that_overlap_failures():
 def test_outage_detector_pauses_limit_at_third_different_job():
     detector = OutageDetector((OSError,), 5)
     assert [Run(detector, id_).fail() for id_ in "aabca"] == ["job", "job", "job", "limit", "limit"]
+
+
+def test_outage_detector_does_not_pause_for_jobs_that_failed_before_a_success():
+    detector = OutageDetector((OSError,), 5)
+    for id_ in "abcd":
+        Run(detector, id_).fail()
+    Run(detector, "healthy").succeed()
+    assert [Run(detector, id_).fail() for id_ in "abcde"] == [None, None, "job", "job", "limit"]
+
+
+def test_outage_detector_allows_few_calls_for_each_pause_of_long_outage():
+    detector = OutageDetector((OSError,), 5)
+    scopes = [Run(detector, str(number % 20)).fail() for number in range(2_000)]
+    assert scopes.count("limit") > 2_000 / 7
 
 
 def test_inline_ignores_limit_and_raises_error():

@@ -8,12 +8,19 @@ worker process decides from the jobs that it has run:
 - Otherwise the error counts as a failure if the dependency has worked between the job's last two runs: another job
   began after the earlier run, and succeeded before the later one. Overlapping runs prove nothing, because the
   dependency may have gone down or come back during them.
+
+Jobs that always fail can be first in line after every pause, because of their priority or a strict order. Two rules
+keep them from pausing the limit forever:
+
+- A job that has been failing since before the last success pauses nothing.
+- Other jobs that fail again pause the limit only after 1, 2, 1, 4, 1, 2, 1, 8, … such failures. So a probe gets past
+  any number of them, while an outage sees only a few calls for each pause.
 """
 
 from collections.abc import Iterator
 from itertools import count
 from threading import Lock
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from raftq.worker.exceptions import (
     FatalWorkerError,
@@ -38,6 +45,11 @@ class _Job(Protocol):
     id: str
 
 
+class _Failures(NamedTuple):
+    first: int
+    last: int
+
+
 class OutageDetector:
     """Watches the jobs of one limit in one process. Thread-safe."""
 
@@ -47,14 +59,16 @@ class OutageDetector:
         self._lock = Lock()
         self._ticks = count(1)  # orders the starts and failures of runs
         self._worked_at = 0  # the latest start of a run that has succeeded
-        self._failed_at: dict[str, int] = {}  # each job's last failure, the oldest first
+        self._failed_at: dict[str, _Failures] = {}  # by job, ordered by its last failure
         self._failing: set[str] = set()  # the jobs that have failed since the last success
+        self._pauses = 0  # since the last success
+        self._repeats = 0  # the failures since the last pause that were not a job's first
 
     def reset(self) -> None:
         """Forget all runs, so that one test does not affect the next."""
         with self._lock:
             self._failed_at.clear()
-            self._failing.clear()
+            self._end_outage()
 
     def watch(self, job: _Job) -> Iterator[None]:
         """A middleware that turns the errors of an outage into ``Snooze``."""
@@ -70,7 +84,11 @@ class OutageDetector:
         with self._lock:
             self._worked_at = max(self._worked_at, began_at)
             self._failed_at.pop(job.id, None)
-            self._failing.clear()
+            self._end_outage()
+
+    def _end_outage(self) -> None:
+        self._failing.clear()
+        self._pauses = self._repeats = 0
 
     def _matches(self, error: Exception) -> bool:
         """Return whether ``pause_on`` covers an error, or all errors of an exception group."""
@@ -82,12 +100,22 @@ class OutageDetector:
     def _note_failure(self, id_: str, worked_at: int) -> Literal["job", "limit"] | None:
         """Return what to snooze, or None if the failure counts. ``worked_at`` is from the start of the failed run."""
         with self._lock:
-            is_own_fault = self._failed_at.pop(id_, worked_at) < worked_at
-            self._failed_at[id_] = next(self._ticks)
+            now = next(self._ticks)
+            earlier = self._failed_at.pop(id_, _Failures(now, now))
+            self._failed_at[id_] = _Failures(earlier.first, now)
             if len(self._failed_at) > MAX_REMEMBERED_JOBS:
                 del self._failed_at[next(iter(self._failed_at))]
             if len(self._failing) < OUTAGE_JOBS:
                 self._failing.add(id_)
-            if len(self._failing) == OUTAGE_JOBS:
-                return "limit"
-        return None if is_own_fault else "job"
+            if len(self._failing) < OUTAGE_JOBS:
+                return None if earlier.last < worked_at else "job"
+            if earlier.first < self._worked_at:
+                return "job"
+            if earlier.first < now:
+                self._repeats += 1
+                # The lowest set bit of 1, 2, 3, … is the series 1, 2, 1, 4, …
+                if self._repeats < self._pauses & -self._pauses:
+                    return "job"
+            self._pauses += 1
+            self._repeats = 0
+            return "limit"
