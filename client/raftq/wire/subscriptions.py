@@ -115,9 +115,6 @@ class TopicStatus(Reply, kw_only=True):
     more_unrouted: bool = False
 
 
-Topic = TopicStatus
-
-
 class TopicsReply(ListReply, kw_only=True):
     """The topics, sorted by name."""
 

@@ -39,9 +39,8 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     for name in names:
         topic = api.TopicStatus(name=name, subscribers=[*map(_subscriber_of, by_topic[name])])
         if name in readable:
-            reader = service.with_permissions(
-                READ, name
-            )  # so that a policy agent is asked only once
+            # With these permissions, a policy agent is asked only once.
+            reader = service.with_permissions(READ, name)
             await _add_backlog(reader, topic)
             await _add_unrouted(call, reader, topic)
         topics.append(topic)

@@ -5,7 +5,7 @@ import json
 from tests.support.client.raftq_command import Opened, invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.wire.subscriptions import Subscriber, Topic, TopicsReply
+from raftq.wire.subscriptions import Subscriber, TopicsReply, TopicStatus
 
 PAID = "/shop/raftq-topics/paid"
 
@@ -25,10 +25,10 @@ def test_topics_subscribe_and_unsubscribe_say_what_has_changed(queue):
 def test_topics_shows_what_is_undelivered():
     full = Subscriber(queue="/mail/receipt", owed=3, error="it is full")
     topics = [
-        Topic(
+        TopicStatus(
             name=PAID, subscribers=[full], backlog=3, delayed=0, unrouted=100, more_unrouted=True
         ),
-        Topic(name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a")]),
+        TopicStatus(name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a")]),
     ]
     ran = invoke(
         RecordingClient(topics=TopicsReply(topics=topics, more=True)), "topics", "-o", "table"

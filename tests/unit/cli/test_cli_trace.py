@@ -28,3 +28,8 @@ def test_trace_says_why_its_list_is_cut(limit, advice):
 @pytest.mark.parametrize("header", ["", "order", "=7"])
 def test_trace_rejects_header_without_name_and_value(header):
     assert "such as order=123" in invoke(RecordingClient(), "trace", header).err
+
+
+@pytest.mark.parametrize("wait", ["0", "6m"])
+def test_trace_rejects_wait_out_of_range(wait):
+    assert "at most 5m" in invoke(RecordingClient(), "trace", "order=7", "--wait", wait).err

@@ -172,6 +172,13 @@ def test_subscriber_of_several_topics_inherits_group_and_headers():
     assert seen == [("acme", {}), ("", {"order": "7"})]
 
 
+def test_status_of_message_says_why_it_waits():
+    market = Market()
+    with market.jobs():
+        market.app.client.configure(PAID, paused=True)
+        assert "is paused" in market.paid.publish(7, ADA).status().reason
+
+
 def test_schema_has_fields_of_topic():
     schema = Schemas().of_functions("Market", Market().app.functions)["properties"][PAID]
     assert schema["properties"]["kind"] == {"const": "topic"}
@@ -193,6 +200,7 @@ def order_paid(*orders: int) -> None: ...
         (lambda it: it.mail.batch_job(size=2, on=PAID)(needs_coupon), "subscribe a job that"),
         (lambda it: it.mail.job(name="raftq-topics/a")(needs_coupon), "reserved for a topic"),
         (lambda it: it.mail.topic(order_paid), "name each field"),
+        (lambda it: it.mail.job(on=PAID)(lambda **_fields: None), "name each field"),
         (lambda it: it.mail.topic("order_paid"), "decorates a plain function"),
         (lambda it: it.app.topic(it.paid.function), "there are two topics"),
         (lambda it: it.paid(7, ADA), r"write order_paid\.publish"),

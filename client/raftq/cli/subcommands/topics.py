@@ -11,7 +11,7 @@ from raftq.cli.job_search import given, not_empty
 from raftq.safe_text.command_line import command_line, options_of
 
 if TYPE_CHECKING:
-    from raftq.wire.subscriptions import Topic
+    from raftq.wire.subscriptions import TopicStatus
 
 _SUBCOMMANDS: Final = {
     "Change": {
@@ -67,7 +67,7 @@ def command(ctx: click.Context, path: str | None, limit: int) -> None:
         invocation.say("there are more; --limit N or --path shows them")
 
 
-def _report_undelivered(invocation: Invocation, topic: "Topic") -> None:
+def _report_undelivered(invocation: Invocation, topic: "TopicStatus") -> None:
     from raftq.wire.subscriptions import NO_SUBSCRIBER
 
     for subscriber in topic.subscribers:

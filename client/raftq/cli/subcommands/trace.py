@@ -1,6 +1,6 @@
 """``raftq trace``: list the live and the ended jobs that have a header."""
 
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -10,11 +10,19 @@ from raftq.cli.job_search import not_empty
 from raftq.cli.option_types import DURATION, PAST_MOMENT
 from raftq.cli.subcommands.history import say_gaps
 
+MAX_WAIT_S: Final = 300
+
 
 def _name_and_value(_context: click.Context, _argument: click.Parameter, text: str) -> str:
     if text.find("=") < 1:
         raise click.BadParameter(f"{text!r} is not a header's name and value, such as order=123.")
     return text
+
+
+def _search_time(_context: click.Context, _option: click.Parameter, wait_s: float) -> float:
+    if not 0 < wait_s <= MAX_WAIT_S:
+        raise click.BadParameter("it must be above 0, and at most 5m.")
+    return wait_s
 
 
 @click.command(
@@ -35,7 +43,12 @@ def _name_and_value(_context: click.Context, _argument: click.Parameter, text: s
     help="Maximum number of jobs.",
 )
 @click.option(
-    "--wait", type=DURATION, default="20s", show_default=True, help="How long to search, up to 5m."
+    "--wait",
+    type=DURATION,
+    callback=_search_time,
+    default="20s",
+    show_default=True,
+    help="How long to search, up to 5m.",
 )
 @table_options
 @connection_options

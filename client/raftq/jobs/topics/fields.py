@@ -5,7 +5,7 @@ from inspect import Parameter
 from typing import Any
 
 from raftq.jobs.config import listed_topics
-from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.jobs.definition import spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.topics.topic import Topic
 from raftq.worker.calls.signatures import signature_of
@@ -15,15 +15,13 @@ def check_topic(function: Callable[..., Any]) -> None:
     """Raise TypeError unless ``function`` can declare a topic."""
     if isinstance(function, type | JobFunction) or not hasattr(function, "__name__"):
         raise TypeError("@app.topic takes no options, and decorates a plain function")
-    for parameter in signature_of(function).parameters.values():
-        if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
-            raise TypeError(
-                f"the topic {function.__name__} cannot have {parameter}: name each field"
-            )
+    _check_names_fields(function, f"the topic {function.__name__}")
 
 
-def check_subscriber(function: JobDefinition, on: object) -> None:
-    """Raise TypeError if a function requires an argument that a message of one of its topics may lack."""
+def check_subscriber(function: JobFunction[..., Any], on: object) -> None:
+    """Raise TypeError if a function has a parameter that a message of one of its topics may not fill."""
+    if on:
+        _check_names_fields(function.function, f"the subscriber {function.queue}")
     for topic in listed_topics(on):
         if isinstance(topic, Topic):
             fields = spec_of(topic).arguments.required
@@ -32,3 +30,9 @@ def check_subscriber(function: JobDefinition, on: object) -> None:
                     f"{function.queue} needs {min(lacking)}, but a message of {topic.queue} is only sure to have"
                     f" {', '.join(fields) or 'nothing'}: rename the parameter, or give it a default"
                 )
+
+
+def _check_names_fields(function: Callable[..., Any], what: str) -> None:
+    for parameter in signature_of(function).parameters.values():
+        if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
+            raise TypeError(f"{what} cannot have {parameter}: name each field")

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, Reason
 from raftq.wire.events import RATE_WINDOW_S
 from raftq.wire.names import is_topic, role_of
@@ -99,9 +100,6 @@ class _Finder:
     async def _of_queue(self, queue: QueueStats) -> Reason:
         if role_of(queue.name) == "dead_letter":
             return Reason(code="failed", text="its tasks have failed permanently")
-        if is_topic(queue.name) and not queue.paused:
-            text = "the nodes have not copied its messages to the subscribers yet"
-            return Reason(code="busy", text=text, do="if they keep waiting: raftq check")
         service, now_ms = self._service, self._now_ms
         # A group's limit explains the queue only if it holds back most of the backlog.
         groups = (
@@ -114,7 +112,7 @@ class _Finder:
         workers = await reasons.worker_reason(service, queue, now_ms)
         if workers.code == "no_worker":  # even if other members use up a shared limit
             return workers
-        if workers.code == "busy" and queue.claimed:
+        if workers.code == "busy" and queue.claimed and not is_topic(queue.name):
             workers.text = f"all slots are busy: {workers.text}"
         if queue.rate and self._is_reached(queue.rate, [queue.name]):
             return reasons.rate_reason(queue)
@@ -137,6 +135,10 @@ class _Finder:
 def _idle_reason(queues: Sequence[QueueStats]) -> Reason:
     delayed = sum(queue.delayed for queue in queues)
     retrying = sum(queue.retrying for queue in queues)
+    if retrying and is_topic(topic := queues[0].name):
+        text = f"messages that could not be copied to every subscriber: {retrying:,}"
+        do = f"to see the cause: {command_line('raftq topics --path', topic)}"
+        return Reason(code="retry", text=text, do=do)
     text = "no task is waiting to start" if queues else NO_TASKS
     if delayed:
         text += f"; not due yet: {delayed:,}, of which waiting for a retry: {retrying:,}"

@@ -30,7 +30,7 @@ from raftq.wire.durations import format_duration
 from raftq.wire.groups import Group
 from raftq.wire.journal.entries import Waits
 from raftq.wire.journal.forks import advised_step, fork_command
-from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, role_of
+from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, is_topic, role_of
 from raftq.wire.worker_names import host_of
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
 from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
@@ -484,6 +484,9 @@ async def limit_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> R
 async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> Reason:
     """Explain why workers do not claim a queue's ready tasks, assuming that no pause or limit blocks the tasks."""
     name = queue.name
+    if is_topic(name):
+        text = "the nodes have not copied the topic's messages to the subscribers yet"
+        return Reason(code="busy", text=text, do="if they keep waiting: raftq check")
     workers = [worker for _, worker in service.workers()]
     unserved = await unserved_queues(service, [queue], workers, now_ms)
     text = f"no worker{of_pool(queue)} is polling {name}"

@@ -27,10 +27,10 @@ CLAIMANT: Final = "raftq-relay"
 KEYED_KEEP_MS: Final = DAY_MS
 FIRST_RETRY_MS: Final = 1_000
 MAX_RETRY_MS: Final = HOUR_MS
+MAX_POSTPONE_MS: Final = 30_000  # shorter, because such a message is late for all its subscribers
 MAX_STEP_BYTES: Final = 512 << 10  # of the copies of one step, unless it has only one
-_COPY_BYTES: Final = (
-    1_000  # what a copy counts as besides its data, so that small ones have a limit too
-)
+# What a copy counts as besides its data, so that small ones have a limit too.
+_COPY_BYTES: Final = 1_000
 _REFUSES: Final = " takes no copy: "  # in an error, between the subscriber and the reason
 _decode_owed: Final = json.Decoder(list[str]).decode
 
@@ -75,7 +75,7 @@ class Delivery:
         self._copies = [self._copy(queue) for queue in self._steps[0]] if self._steps else []
         owed = [queue for queues in self._steps[1:] for queue in queues] + list(self._refused)
         if self._error is not None:
-            change = _retry(row, self._error)
+            change = _retry(row, self._error, MAX_POSTPONE_MS if self._error else MAX_RETRY_MS)
         elif not owed:
             change = self._completion()
         elif self._copies:
@@ -84,7 +84,7 @@ class Delivery:
         else:
             error = _REFUSES.join(next(iter(self._refused.items())))
             options = op.ChangeOptions(job_header=self._header_with(owed), log=_tail(self._log))
-            change = _retry(row, error)._replace(options=options)
+            change = _retry(row, error, MAX_RETRY_MS)._replace(options=options)
         return op.Modify(None, CLAIMANT, self._copies, [change])
 
     def goes_on(self, outcome: Outcome) -> bool:
@@ -156,8 +156,8 @@ def refusal_in(error: str) -> tuple[str, str]:
     return (queue, reason) if found else ("", error)
 
 
-def _retry(row: TaskRow, error: str) -> op.Change:
-    delay_ms = min(FIRST_RETRY_MS << min(max(row.attempt, 0), 32), MAX_RETRY_MS)
+def _retry(row: TaskRow, error: str, max_delay_ms: int) -> op.Change:
+    delay_ms = min(FIRST_RETRY_MS << min(max(row.attempt, 0), 32), max_delay_ms)
     attempt = min(row.attempt + 1, MAX_ATTEMPT)
     err = error[:MAX_ERROR_CHARS] or None
     return op.Change(row.id, row.version, None, op.DELAY, delay_ms, attempt=attempt, err=err)

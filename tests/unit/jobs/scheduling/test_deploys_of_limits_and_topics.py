@@ -1,15 +1,26 @@
 """What workers store for ``app.limit``, ``uses=`` and ``on=``, as one version of the code follows another."""
 
+import asyncio
+
 import pytest
 import pytest_asyncio
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
+from tests.support.client.recording_client import RecordingClient
 
 import raftq
 from raftq import InvalidRequest, Overloaded, PermissionDenied, ProtocolError
-from raftq.jobs.scheduling.declarations import MAX_MISSED_PROBES, digest_of
-from raftq.jobs.scheduling.deploy_sync import CHECK_INTERVAL_S
+from raftq.client.sync_client import bridge_of
+from raftq.jobs.definition import spec_of
+from raftq.jobs.scheduling.declarations import (
+    MAX_MISSED_PROBES,
+    declaration_of,
+    declaration_of_limit,
+    digest_of,
+)
+from raftq.jobs.scheduling.deploy_sync import CHECK_INTERVAL_S, write_settings
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.wire.queue_settings import Settings
 from raftq.worker.worker import control_of
 
 pytestmark = pytest.mark.asyncio
@@ -136,6 +147,29 @@ async def test_worker_without_access_to_records_keeps_limit_of_other_app(client,
     cluster.refusals["docs"] = PermissionDenied("no")
     assert await start(client, billing) == set()
     assert (await settings(client))[LIMIT]["rate"] == "1/s"
+
+
+async def test_worker_needs_no_access_to_limit_that_operator_has_joined_it_to():
+    client = RecordingClient(
+        settings=[Settings(pattern=REFUND, uses=LIMIT)], configure=PermissionDenied("no")
+    )
+    held = {LIMIT, REFUND}
+    await asyncio.to_thread(write_settings_with, client, held)
+    assert held == set()
+
+
+async def test_worker_without_admin_names_both_commands_to_join_limit():
+    client = RecordingClient(configure=PermissionDenied("no"))
+    commands = f"set {LIMIT} --shared True --rate 5/s && raftq queues set {REFUND} --uses {LIMIT}"
+    with pytest.raises(PermissionDenied, match=commands):
+        await asyncio.to_thread(write_settings_with, client, set())
+
+
+def write_settings_with(client, held):
+    function = code(rate="5/s").functions[REFUND]
+    limit = declaration_of_limit(spec_of(function).config.limit)
+    declared = {limit: {}, declaration_of(function): {}}
+    bridge_of(client).run(lambda client: write_settings(client, declared, held))
 
 
 async def test_only_current_code_changes_subscriptions(client):

@@ -11,6 +11,7 @@ from raftq.wire.durations import HOUR_MS
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.topics import relay
 from raftq_cluster.service.topics.delivery import CLAIMANT
 from raftq_cluster.service.topics.stored import NAMESPACE, id_of
@@ -99,6 +100,35 @@ async def test_relay_keeps_retrying_for_the_subscribers_of_the_first_delivery(no
     await node.ask("unsubscribe", topic=PAID, queue=MAIL)
     await node.after(HOUR_MS)
     assert await node.tasks(PAID) == await node.tasks(POINTS) == []
+
+
+async def test_relay_delivers_soon_after_long_outage_of_the_subscriptions(node, monkeypatch):
+    async def refuse(*_arguments):
+        raise Refusal("unavailable", "their shard is down")
+
+    await node.subscribe(MAIL)
+    with monkeypatch.context() as patch:
+        patch.setattr(relay.Relay, "_subscribers", refuse)
+        await node.publish(7)
+        for _ in range(15):
+            await node.after(HOUR_MS)
+    await node.after(30_000)
+    assert await node.values(MAIL) == [7]
+
+
+async def test_bottleneck_of_topic_is_its_full_subscriber(node):
+    await node.subscribe(MAIL)
+    await node.ask("configure", pattern=MAIL, max_tasks=1)
+    await node.publish(1, 2)
+    (found,) = (await node.ask("bottlenecks", exact=[PAID])).bottlenecks
+    assert (found.code, found.do) == ("retry", f"to see the cause: raftq topics --path {PAID}")
+
+
+async def test_bottleneck_of_topic_can_be_its_rate(node):
+    await node.ask("configure", pattern=PAID, rate="1/h", burst=1)
+    await node.publish(1, 2)
+    (found,) = (await node.ask("bottlenecks", exact=[PAID])).bottlenecks
+    assert found.code == "rate"
 
 
 async def test_relay_counts_copies_in_the_quota_of_the_subscriber(node):
