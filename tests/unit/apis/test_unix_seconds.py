@@ -9,7 +9,7 @@ from msgspec import inspect
 
 from raftq import InvalidRequest
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.wire.documents import TimeMs
+from raftq.wire.documents import HeaderFilter, TimeMs
 from raftq.wire.schedule_documents import DateMs
 from raftq.wire.verbs import SPECS
 from raftq_cluster.apis.verbs import VERBS, call
@@ -40,6 +40,8 @@ def example(type_: Any) -> Any:
         return {it.name: example(it.type) for it in type_.fields if it.required}
     if isinstance(type_, inspect.ListType):
         return [example(type_.item_type)]
+    if type_ == inspect.type_info(HeaderFilter):
+        return "order=7"
     return 1 if isinstance(type_, inspect.IntType) else "/shop/mail"
 
 

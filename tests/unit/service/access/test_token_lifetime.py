@@ -44,7 +44,20 @@ async def ask(service: Any, verb: str, **fields: Any) -> Any:
 
 async def test_waits_table_has_every_verb_that_waits() -> None:
     waiting = {name for name, verb in VERBS.items() if "wait_ms" in verb.request.__struct_fields__}
-    assert waiting == set(WAITS)
+    assert waiting == {*WAITS, "trace"}  # which does not idle, but searches for that long
+
+
+async def test_trace_ends_with_its_token(tmp_path: Path) -> None:
+    tokens = Tokens(tmp_path, team=["all:/q/*"])
+    async with running(ManualClock(), tokens=tokens.store) as node:
+        service = node.authenticator.admit(secret_of("team")).service
+        await ask(service, "modify", inserts=[{"queue": f"/q/{name}"} for name in "abcdef"])
+        searching = asyncio.create_task(ask(service, "trace", header="order=7"))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        tokens.write()
+        with pytest.raises(Refusal, match="not known any more"):
+            await searching
 
 
 @pytest.mark.parametrize("setup", ["tokens file", "policy agent", "other shard"])
