@@ -23,7 +23,8 @@ from raftq.wire.names import FUNCTIONS_SUFFIX, prefix_of, schedules_queue
 from raftq.wire.queues import QueuesRequest
 from raftq.wire.schedules import check_unambiguous, normalized
 from raftq_cluster.apis.jobs import rules
-from raftq_cluster.apis.jobs.listing import MAX_PAGES, queues_under
+from raftq_cluster.apis.jobs.listing import MAX_PAGES
+from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Verb
 from raftq_cluster.apis.shard_rules import LOCAL
 from raftq_cluster.backends.api import FIRST_PAGE
@@ -354,13 +355,15 @@ async def list_schedules(
     """Return a page of schedules. A cursor is ``POSITION:QUEUE``. Raises ``Refusal``."""
     path = paths.name_of(request.path)
     position, _, first = request.cursor.partition(":")
-    index, queues = await queues_under(call, client, request.path)
+    query = at_path(request.path, first, MAX_PAGES + 1)._replace(of_schedules=True)
+    walk = QueueWalk(client, query)
+    names, index = await walk.take(query.limit), walk.index
     # Schedules are stored per app. So if ``path`` names a function, such as "/shop/mail", also search
     # "/shop/raftq-schedules", which is not below that path.
     beside = schedules_queue(path)
-    queues += (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
+    queues = (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
     names = sorted(
-        {queue.name for queue in queues if queue.role == "schedules" and queue.name >= first}
+        {*names, *[it.name for it in queues if it.role == "schedules" and it.name >= first]}
     )
     position = position if names[:1] == [first] else FIRST_PAGE
     tasks: list[wire.Task] = []

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from raftq.wire import jobs as api
 from raftq.wire.names import is_done_queue, role_of
-from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of, queues_under
+from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of
+from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
 from raftq_cluster.core import operations as op
@@ -58,8 +59,9 @@ async def _delete_under(
         detail = "path needs group; to delete the tasks of one queue, give queue instead"
         raise Refusal("invalid", detail, field="path")
     total, position, first = _start(request, (await client.read(queries.Time())).value)
-    index, queues = await queues_under(call, client, request.path)
-    for number, name in enumerate([queue.name for queue in queues if queue.name >= first]):
+    walk = QueueWalk(client, at_path(request.path, first, MAX_PAGES + 1))
+    names, index = await walk.take(MAX_PAGES + 1), walk.index
+    for number, name in enumerate(names):
         cursor = f"{total.before}:{position if name == first else FIRST_PAGE}"
         total.next = f"{cursor}:{name}"
         if number == MAX_PAGES or total.count >= BATCH_DELETES:

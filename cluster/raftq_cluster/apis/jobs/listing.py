@@ -6,10 +6,11 @@ states. Its cursor has the form ``TIME:PASS:POSITION:QUEUE``. The last three fie
 ``TIME`` is the first page's time filter, which all later pages reuse. That filter is ``since`` when jobs are listed,
 and ``before`` when they are cancelled or requeued.
 
-Every page looks up the queues again, because queues can appear and disappear.
+Every page looks up its queues, from the cursor on, because queues can appear and disappear.
 """
 
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -18,14 +19,15 @@ from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
-from raftq.wire.diagnosis import MAX_FAILURES, FailuresRequest
-from raftq.wire.names import queues_of, role_of
+from raftq.wire.names import queues_of, role_of, work_queue_of
 from raftq.wire.queues import Queue, QueuesRequest
+from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.api import FIRST_PAGE
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden
+from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.tables.task_state import is_dead_lettered
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
@@ -117,29 +119,26 @@ class Listing:
         Raises:
             Refusal: the filter is invalid, or a read has failed.
         """
-        place = (cursor.pass_number, cursor.queue)
-        scans = [scan for scan in await self._scans(passes) if scan[:2] >= place]
-        scans.reverse()  # use the list as a stack, with the next scan at its end
-        position = cursor.position if scans and scans[-1][:2] == place else FIRST_PAGE
+        await self._check_selection()
         found: list[wire.Task] = []
-        for _ in range(MAX_PAGES):
-            size_bytes = sum(map(data_bytes, found))
-            if not scans or len(found) >= limit or size_bytes >= _ENOUGH_BYTES:
-                break
-            tasks, position = await self._read(
-                scans[-1], position, limit - len(found), with_values=with_values
-            )
-            found += tasks
-            if not position:
-                position = FIRST_PAGE
-                scans.pop()
-            elif any(self._filter) and not tasks:
-                # The search has used up one request's scanning budget without a match. Stop, and let the client
-                # continue from the cursor.
-                break
-        if not scans:
-            return found, None
-        return found, Cursor(cursor.time, scans[-1].pass_number, position, scans[-1].queue)
+        async with aclosing(self._scans(passes, cursor)) as scans:
+            scan = await anext(scans, None)
+            continues = scan and scan[:2] == (cursor.pass_number, cursor.queue)
+            position = cursor.position if continues else FIRST_PAGE
+            for _ in range(MAX_PAGES):
+                if not scan or len(found) >= limit or sum(map(data_bytes, found)) >= _ENOUGH_BYTES:
+                    break
+                tasks, position = await self._read(
+                    scan, position, limit - len(found), with_values=with_values
+                )
+                found += tasks
+                if not position:
+                    scan, position = await anext(scans, None), FIRST_PAGE
+                elif any(self._filter) and not tasks:
+                    # The search has used up one request's scanning budget without a match. Stop, and let the client
+                    # continue from the cursor.
+                    break
+        return found, Cursor(cursor.time, scan.pass_number, position, scan.queue) if scan else None
 
     async def _read(
         self, scan: _Scan, position: str, limit: int, *, with_values: bool
@@ -166,47 +165,39 @@ class Listing:
                     self.claimed_dead_letters += sum(map(_is_claimed_dead_letter, page.tasks))
                 return [task for task in page.tasks if task.state in scan.states], page.next or ""
 
-    async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
-        """Return the queues to scan in each pass, in order, each with the job states to look for.
+    async def _scans(self, passes: Sequence[States], cursor: Cursor) -> AsyncGenerator[_Scan]:
+        """Yield the queues to scan in each pass, from the cursor on, each with the job states to look for.
 
         Skip a queue if its counts show that it has no task in these states.
         """
-        queues = await self._queues()
-        # Look up which queues have failed tasks, because a dead-letter queue can have any name.
-        with_failures: set[str] = set()
-        if any("failed" in states for states in passes):
-            # If the queue's name contains "*", it might be refused as a path, so ask for the failures of all queues.
-            name = self._selection.queue
-            path = self._selection.path or (UNSET if name and "*" in name else name)
-            request = FailuresRequest(path=path, limit=MAX_FAILURES)
-            # Run this query with permission to read every queue. The client's own permissions would not allow the query
-            # if they come from an external authorization service (a policy agent). Nothing leaks: the result is only
-            # used to choose among the queues that the client may read.
-            reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
-            _, reply = await self._call(reader, "failures", request)
-            with_failures = {failure.queue for failure in reply.failures}
-            if reply.more:  # any queue may have one of the errors that were left out
-                with_failures = {queue.name for queue in queues}
+        name, path = self._selection.queue, self._selection.path
+        for number, states in list(enumerate(passes))[cursor.pass_number :]:
+            start = cursor.queue if number == cursor.pass_number else ""
+            query = at_path(path, start, MAX_PAGES + 1)
+            if name:
+                query = query._replace(names=tuple(queues_of(name)))
+            walk = QueueWalk(self._client, query)
+            async for queue in walk:
+                present = _states_in(queue)
+                wanted = [state for state in states if state in present]
+                if wanted and (name or _is_listed(queue.name, path)):
+                    yield _Scan(number, queue.name, wanted)
+            self.index = max(self.index, walk.index)
 
-        def scans_of(queue: Queue) -> list[_Scan]:
-            present = _states_in(queue, has_failures=queue.name in with_failures)
-            wanted = [[state for state in states if state in present] for states in passes]
-            return [_Scan(at, queue.name, states) for at, states in enumerate(wanted) if states]
-
-        return sorted([scan for scans in await convert_rows(queues, scans_of) for scan in scans])
-
-    async def _queues(self) -> list[Queue]:
-        name = self._selection.queue
-        path = self._selection.path
-        if name and path:
-            raise Refusal("invalid", "at most one of queue and path can be given", field="path")
-        if name:
+    async def _check_selection(self) -> None:
+        if name := self._selection.queue:
+            if self._selection.path:
+                raise Refusal("invalid", "at most one of queue and path can be given", field="path")
             check_queue(name, "queue")
             if not await self._client.allows(permissions.READ, name):
                 raise refusal_of(forbidden(permissions.READ, name))
-            return list((await self._ask("queues", QueuesRequest(exact=queues_of(name)))).queues)
-        self.index, queues = await queues_under(self._call, self._client, path)
-        return [queue for queue in queues if queue.role != "schedules"]
+
+
+def _is_listed(queue: str, path: str | UnsetType) -> bool:
+    """Return whether a listing shows a queue. Only with a path, that can be a plain queue."""
+    return role_of(queue) != "schedules" and bool(
+        path or api.may_be_function(work_queue_of(queue) or queue)
+    )
 
 
 def _is_claimed_dead_letter(task: wire.Task) -> bool:
@@ -239,11 +230,12 @@ def _queues_at(path: str | UnsetType, *names: str, **fields: Any) -> QueuesReque
     )
 
 
-def _states_in(queue: Queue, *, has_failures: bool) -> States:
+def _states_in(queue: QueueStats) -> States:
     """Return the states that the tasks of a queue may have, judging by its role and its counts."""
-    if queue.role == "dead_letter":
+    role = role_of(queue.name)
+    if role == "dead_letter":
         return ("failed",)
-    if queue.role == "done":
+    if role == "done":
         # A workflow's failed child can be in the done queue too.
         return ("failed", "finished", "cancelled")
     states = [
@@ -253,7 +245,8 @@ def _states_in(queue: Queue, *, has_failures: bool) -> States:
     ]
     # A cancelled job stays claimed in this queue until its worker has stopped it.
     states += ["cancelled"] if queue.claimed else []
-    return [*states, "failed"] if has_failures else states
+    # A dead-letter queue can have any name.
+    return [*states, "failed"] if queue.may_have_failures else states
 
 
 async def jobs(

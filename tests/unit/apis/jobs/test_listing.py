@@ -3,7 +3,6 @@
 import pytest
 
 from raftq import Insert
-from raftq_cluster.apis.jobs import listing
 
 pytestmark = pytest.mark.asyncio
 
@@ -16,8 +15,7 @@ async def test_job_counts_are_complete_for_a_function_at_the_limit(client):
     assert (counts.name, counts.waiting, counts.failed) == ("/mail/a", 3, 1)
 
 
-async def test_jobs_lists_failed_tasks_whose_errors_are_beyond_the_limit(client, monkeypatch):
-    monkeypatch.setattr(listing, "MAX_FAILURES", 1)
+async def test_jobs_lists_failed_tasks_in_dead_letter_queues_of_any_name(client):
     for queue in ("/shop/x", "/shop/y"):
         await client.dead_letter(await client.put("/shop/a"), "boom", queue=queue)
     assert len((await client.jobs.list("/shop", state="failed")).tasks) == 2

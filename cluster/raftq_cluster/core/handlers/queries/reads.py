@@ -76,20 +76,15 @@ def run_query(
 def _queues(
     state: State, query: queries.Queues, now_ms: int
 ) -> Generator[None, None, list[QueueStats]]:
-    names = islice(_listed_queues(state, query.prefixes, query.names), query.limit)
-    return _queue_rows(state, list(names), now_ms)
-
-
-def _listed_queues(
-    state: State, prefixes: tuple[str, ...], names: tuple[str, ...]
-) -> Iterator[str]:
-    return iter(state.prefixes.readable(state.queues.matching(prefixes, names)))
+    table = state.schedule_queues if query.of_schedules else state.queues
+    names = state.prefixes.readable(table.matching(query.prefixes, query.names, query.start))
+    return _queue_rows(state, list(islice(names, query.limit)), now_ms)
 
 
 def _largest_queues(
     state: State, query: queries.LargestQueues, now_ms: int
 ) -> Generator[None, None, tuple[QueueTotals, list[QueueStats]]]:
-    names = list(_listed_queues(state, query.prefixes, query.names))
+    names = list(state.prefixes.readable(state.queues.matching(query.prefixes, query.names)))
     total = QueueTotals()
     largest = list[tuple[int, str]]()  # (-size, name), so that the largest queue sorts first
     for queues in _named_batches(state, names, MAX_ROWS):
@@ -241,6 +236,8 @@ def _queue_row(state: State, queue: Queue, now_ms: int) -> QueueStats:
         stats = stats._replace(limit_wait=wait)
     if queue.batch_per_group:
         stats = stats._replace(batch_per_group=True)
+    if queue.name in state.failures.by_queue:
+        stats = stats._replace(may_have_failures=True)
     function = state.docs.functions.get(work_queue_of(queue.name))
     if function is None:
         return stats

@@ -39,14 +39,17 @@ class ByName(dict[str, T]):
         """Iterate in order over the names that start with ``prefix``, skipping those that sort before ``since``."""
         return takewhile(lambda name: name.startswith(prefix), self.since(max(prefix, since)))
 
-    def matching(self, prefixes: Sequence[str], names: Sequence[str]) -> Iterator[str]:
-        """Iterate in order over the names that match ``prefixes`` or ``names``; over all if both are empty."""
+    def matching(
+        self, prefixes: Sequence[str], names: Sequence[str], since: str = ""
+    ) -> Iterator[str]:
+        """Iterate in order over the names from ``since`` on that match ``prefixes`` or ``names``, if any are given."""
         if not prefixes and not names:
-            return self.since("")
+            return self.since(since)
         # Drop each prefix that begins with another of the prefixes, so that no name is listed twice.
         shortest: list[str] = []
         for prefix in sorted(prefixes):
             if not shortest or not prefix.startswith(shortest[-1]):
                 shortest.append(prefix)
         others = {name for name in names if name in self and not name.startswith(tuple(shortest))}
-        return merge(sorted(others), chain.from_iterable(map(self.beginning_with, shortest)))
+        below = chain.from_iterable(self.beginning_with(prefix, since) for prefix in shortest)
+        return merge(sorted(name for name in others if name >= since), below)

@@ -4,6 +4,7 @@ Two errors are the same if their first lines are equal after ``mask_error``. The
 exist, so it is the same on every node and after a restart, and snapshots do not contain it.
 """
 
+from collections import Counter
 from collections.abc import Generator
 from itertools import islice, pairwise
 from sys import maxsize
@@ -37,20 +38,23 @@ class ErrorKey(NamedTuple):
 class FailureTable:
     """An index of failed tasks, grouped by error. Each group is sorted by the time of its tasks' last change.
 
-    ``children`` maps ids to the failed tasks that have a parent.
+    ``children`` maps ids to the failed tasks that have a parent. ``by_queue`` has the number of groups in each queue
+    that has any.
     """
 
-    __slots__ = ("children", "tasks")
+    __slots__ = ("by_queue", "children", "tasks")
 
     def __init__(self) -> None:
         self.tasks: dict[ErrorKey, SortedList[Task]] = {}
         self.children: dict[str, Task] = {}
+        self.by_queue = Counter[str]()
 
     def add(self, task: Task) -> None:
         key = _key_of(task)
         tasks = self.tasks.get(key)
         if tasks is None:
             tasks = self.tasks[key] = SortedList(_time_and_id)
+            self.by_queue[key.queue] += 1
         tasks.add(task)
         if owes_outcome(task.shared.optional):
             self.children[task.id] = task
@@ -63,6 +67,9 @@ class FailureTable:
         self.children.pop(task.id, None)
         if not tasks.size:
             del self.tasks[key]
+            self.by_queue[key.queue] -= 1
+            if not self.by_queue[key.queue]:
+                del self.by_queue[key.queue]
 
     def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
         """Return the summary of an error. At least one task must have that error.

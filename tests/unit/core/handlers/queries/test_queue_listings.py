@@ -58,6 +58,14 @@ def test_queues_query_unites_prefixes_and_names() -> None:
     assert set(counts(filled().queues("/b", "/a/t", names=["/c"]))) == set(NAMES[1:])
 
 
+@pytest.mark.parametrize(
+    ("prefixes", "names"), [((), ()), (("/a",), ("/b/key=value", "/c")), (("/b",), NAMES)]
+)
+def test_queues_query_begins_at_start(prefixes: tuple[str, ...], names: tuple[str, ...]) -> None:
+    found = filled().ask(queries.Queues(prefixes, names, 2, start="/a/two"))
+    assert [row.name for row in found] == ["/a/two", "/b/key=value"]
+
+
 def test_queues_query_with_unmatched_prefix_is_empty() -> None:
     assert filled().queues("/x") == []
 
@@ -87,7 +95,7 @@ def test_stats_separate_ready_claimed_and_delayed() -> None:
     at = table.stats("/a").oldest_ready_at
     assert table.stats("/a") == QueueStats(
         "/a", 2, 2, 0, 0, 0, at, "random", False, claimable=2, claimable_since=at, demand=2
-    )
+    )._replace(may_have_failures=False)
     table.insert("/a", arrival=op.DELAY, ms=9_000)
     table.claim_one("/a")
     stats = table.stats("/a")

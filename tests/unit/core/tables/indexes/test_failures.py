@@ -98,6 +98,17 @@ def test_mask_error_keeps_codes_and_hosts_and_masks_ids(line: str, counted_as: s
     assert mask_error(line) == counted_as
 
 
+def test_queue_stats_show_failures_until_the_last_one_is_gone() -> None:
+    table = TaskTable()
+    table.insert("/other", "c")
+    fail(table, "a", "Timeout")
+    fail(table, "b", "KeyError")
+    table.delete(table.task("a"))
+    assert [row.name for row in table.queues() if row.may_have_failures] == [ERRORS]
+    table.delete(table.task("b"))
+    assert not table.machine.failures.by_queue
+
+
 def test_failures_drops_requeued_task_from_examples() -> None:
     table = TaskTable()
     fail(table, "a", "KeyError")
