@@ -13,6 +13,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any, Final, get_args
 
 import pytest
+from fastapi.testclient import TestClient
 
 import raftq
 from raftq.testing import InMemoryApp
@@ -139,6 +140,26 @@ def run_example(name: str) -> SimpleNamespace:
     names: dict[str, Any] = {"__name__": "example"}
     exec(compile(EXAMPLES[name], name, "exec"), names)
     return SimpleNamespace(**names)
+
+
+def sign_up_with_fastapi(web: Any) -> int:
+    return TestClient(web).post("/customers", params={"address": "ada@example.org"}).status_code
+
+
+def sign_up_with_flask(web: Any) -> int:
+    return web.test_client().post("/customers", data={"address": "ada@example.org"}).status_code
+
+
+@pytest.mark.parametrize(
+    ("number", "sign_up"), [(1, sign_up_with_fastapi), (2, sign_up_with_flask)]
+)
+def test_framework_example_sends_mail_or_reports_outage(number, sign_up, capsys):
+    page = run_example(f"docs/frameworks.md-{number}")
+    with page.jobs.inline():
+        assert sign_up(page.web) == 202
+    assert "mail to ada@example.org" in capsys.readouterr().out
+    page.jobs.client = raftq.Client("raftq://127.0.0.1:1", timeout=0.1)
+    assert sign_up(page.web) == 503
 
 
 def test_workflow_examples_return_their_results():

@@ -71,7 +71,7 @@ async def test_offboarding_by_guide_removes_only_that_tenant(cluster: Cluster) -
 @pytest.mark.asyncio
 async def test_offboard_function_of_guide_removes_only_that_tenant(cluster: Cluster) -> None:
     names: dict[str, Any] = {}
-    exec(function_of_guide("python"), names)
+    exec(function_of_guide("py"), names)
     await check_offboarding(cluster, partial(names["offboard"], cluster.blocking_client(), "/shop"))
 
 
