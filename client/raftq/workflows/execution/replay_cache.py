@@ -11,10 +11,13 @@ restart merely causes a full replay.
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
+from random import Random
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from raftq.wire.journal.entries import MAX_JOURNAL_BYTES
+import msgspec
+
+from raftq.wire.journal.entries import MAX_JOURNAL_BYTES, JournalEntry
 from raftq.worker.worker import Worker
 from raftq.workflows.journal import Bookmark
 from raftq.workflows.machine import WorkflowMachine
@@ -26,30 +29,39 @@ ASYNC_BODY_BYTES: Final = 32 * 1024
 # The assumed memory use of a ``def`` workflow. Each such workflow has a thread, so this value is chosen to let at most
 # 128 of them fit into ``MAX_BYTES``.
 SYNC_BODY_BYTES: Final = 512 * 1024
-# Measuring a workflow's memory would be too slow. So the cache assumes that the workflow keeps all its arguments and
-# results in memory, and that each takes this many times the size of its JSON.
-_DECODED_FACTOR: Final = 16
-# The assumed memory use of the Python objects that a cached workflow keeps for each journal event.
-_EVENT_BYTES: Final = 1024
+# The memory that a character of JSON stands for once it is decoded: a dict, a list, an item with its number, and half
+# of a string's header.
+_DECODED_BYTES: Final = {b"{": 192, b"[": 64, b",": 40, b'"': 12}
+# How many random workflows are compared for an eviction. More would keep those that never wake for longer.
+_EVICTION_SAMPLES: Final = 4
 # ``InMemoryApp`` caches a workflow only once it has this many events. Shorter workflows are replayed on every claim,
-# which lets tests detect nondeterministic code.
+# which lets tests detect nondeterministic code. It also replays after each long sleep, up to this many claims.
 REPLAYED_IN_TESTS: Final = 100
 
 # The cache key: the task's queue, which determines the workflow function, and the task's id.
 _Key = tuple[str, str]
 
 
+def estimated_bytes(entry: JournalEntry) -> int:
+    """Estimate the memory for a journal entry and its decoded values, assuming that the workflow keeps them all."""
+    text = msgspec.json.encode(entry)
+    # All characters of a string take as much room as its widest one. In UTF-8, an emoji begins with 0xF0.
+    character_bytes = 1 if text.isascii() else 4 if b"\xf0" in text else 2
+    object_bytes = sum(size * text.count(mark) for mark, size in _DECODED_BYTES.items())
+    return len(text) + character_bytes * len(text) + object_bytes
+
+
 class Cached(NamedTuple):
     """The cached state (``machine``) of a waiting workflow.
 
-    ``bookmark`` identifies the last journal entry that the machine has seen. ``body_bytes`` and ``argument_bytes`` go
-    into the estimate of its memory use.
+    ``bookmark`` identifies the last journal entry that the machine has seen. ``entries_bytes`` is the sum of
+    :func:`estimated_bytes` over the machine's entries.
     """
 
     machine: WorkflowMachine
     bookmark: Bookmark
     body_bytes: int
-    argument_bytes: int
+    entries_bytes: int
     close: Callable[[], object]
 
     @property
@@ -59,38 +71,46 @@ class Cached(NamedTuple):
         The estimate is capped at just over half of the cache, unless the journal itself is larger. So one large
         workflow fits beside small ones, but two large ones do not fit.
         """
-        machine = self.machine
-        journal_bytes = self.bookmark.size_bytes
-        values_bytes = _DECODED_FACTOR * (self.argument_bytes + machine.payload_bytes)
-        estimate = journal_bytes + values_bytes + _EVENT_BYTES * machine.loop.event_count
-        return self.body_bytes + max(journal_bytes, min(estimate, MAX_BYTES // 2))
+        capped_bytes = min(self.entries_bytes, MAX_BYTES // 2)
+        return self.body_bytes + max(self.bookmark.size_bytes, capped_bytes)
 
 
 class ReplayCache:
-    """Caches the state of waiting workflows on one worker. When it is full, the oldest item is evicted first."""
+    """Caches the state of waiting workflows on one worker, up to ``MAX_BYTES``."""
 
     def __init__(self) -> None:
-        self._cached: dict[_Key, tuple[Cached, asyncio.TimerHandle]] = {}
+        self._cached: dict[_Key, tuple[Cached, asyncio.TimerHandle]] = {}  # the newest last
         self._size_bytes = 0
+        self._random = Random(0)  # noqa: S311 - seeded, so that tests are repeatable
 
-    def put(self, key: _Key, cached: Cached, now_ms: int) -> bool:
+    def put(self, key: _Key, cached: Cached, until_ms: float) -> bool:
         """Try to cache a workflow's state (its machine) for up to ``KEEP_S``, and return whether it was cached.
 
-        A machine is cached if it fits into the cache and its workflow may wake within that time. The cache closes the
+        A machine is cached if it fits into the cache and its workflow may wake by ``until_ms``. The cache closes the
         machine on eviction.
         """
         machine = cached.machine
-        is_idle = machine.is_deadlocked() or machine.sleeps_beyond(now_ms + KEEP_S * 1_000)
+        is_idle = machine.is_deadlocked() or machine.sleeps_beyond(until_ms)
         if is_idle or cached.size_bytes > MAX_BYTES:
             return False
         self._evict(key)
+        while self._size_bytes + cached.size_bytes > MAX_BYTES:
+            self._evict(self._victim())
         # Give the timer an empty context, because the current one would keep the claimed task in memory.
         expiry = asyncio.get_running_loop().call_later(KEEP_S, self._evict, key, context=Context())
         self._cached[key] = cached, expiry
         self._size_bytes += cached.size_bytes
-        while self._size_bytes > MAX_BYTES:
-            self._evict(next(iter(self._cached)))
         return True
+
+    def _victim(self) -> _Key:
+        """Choose the shortest of a few random workflows, to within a factor of two, and among those the newest.
+
+        Workflows tend to wake in turns, so the oldest is needed next. Evicting it would make every claim a replay.
+        """
+        keys = list(self._cached)
+        positions = self._random.choices(range(len(keys)), k=_EVICTION_SAMPLES)
+        newest_first = [keys[position] for position in sorted(positions, reverse=True)]
+        return min(newest_first, key=lambda key: self._cached[key][0].entries_bytes.bit_length())
 
     def take(self, key: _Key) -> Cached | None:
         """Remove and return a workflow's cached state, or None if it is not cached. The caller must close the state."""

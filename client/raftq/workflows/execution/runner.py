@@ -13,6 +13,7 @@ releases or ends the workflow's task.
 
 import asyncio
 import logging
+import math
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -50,7 +51,7 @@ from raftq.workflows.attempts import Attempt, StepEnvironment, name_of_attempt
 from raftq.workflows.calls.values import to_raw
 from raftq.workflows.commands import CHILD_KINDS, INSERTING_KINDS, Command
 from raftq.workflows.compatibility import CodeChanged
-from raftq.workflows.execution import children, status
+from raftq.workflows.execution import children, replay_cache, status
 from raftq.workflows.execution.endings import Endings
 from raftq.workflows.execution.entry_writer import EntryWriter
 from raftq.workflows.execution.replay_cache import Cached, ReplayCache
@@ -125,6 +126,8 @@ class Runner:
         self._first_messages: list[LogRecord] | None = None
         # True once the workflow's state (``_machine``) is cached for a later claim, so ``run`` must not close it.
         self._is_cached = False
+        # How many entries the machine had when it was taken from the cache, and their estimated memory use.
+        self._cached_entries = self._cached_bytes = 0
         self._snoozed: set[int] = set()  # the steps that have snoozed in this claim
         # The exception that ends the claim if the node refuses a step's output (full store or lost lease).
         self._interruption: Snooze | None = None
@@ -219,6 +222,8 @@ class Runner:
                 return None
             cached.machine.max_value_bytes = self._machine.max_value_bytes
             self._machine = cached.machine
+            self._cached_entries = len(cached.machine.entries)
+            self._cached_bytes = cached.entries_bytes
             return read
         finally:
             if self._machine is not cached.machine:
@@ -232,8 +237,23 @@ class Runner:
             mark := self._journal.bookmark()
         ):
             close = partial(self._run_body, machine.close)
-            cached = Cached(machine, mark, program.body_bytes, len(task.value_json or b""), close)
-            self._is_cached = program.cache.put((task.queue, task.id), cached, self._now_ms())
+            new = machine.entries[self._cached_entries :]
+            entries_bytes = self._cached_bytes + sum(map(replay_cache.estimated_bytes, new))
+            cached = Cached(machine, mark, program.body_bytes, entries_bytes, close)
+            self._is_cached = program.cache.put(
+                (task.queue, task.id), cached, self._cache_until_ms()
+            )
+
+    def _cache_until_ms(self) -> float:
+        """Return the time by which the workflow must wake to be worth caching.
+
+        In a test, a long sleep takes no time, but a replay after each would be quadratic. So a workflow with many
+        claims is replayed only whenever their number has doubled.
+        """
+        claims = self._task.claims
+        if 0 < self._program.min_cached_events < claims and claims.bit_count() > 1:
+            return math.inf
+        return self._now_ms() + replay_cache.KEEP_S * 1_000
 
     def _refuse_incomplete_fork(self) -> None:
         if origin := self._header.fork_of:

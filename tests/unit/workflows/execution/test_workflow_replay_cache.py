@@ -2,8 +2,12 @@
 
 import gc
 import weakref
+from collections import Counter
 from contextvars import copy_context
 from dataclasses import dataclass
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from tests.support.client.workers import serving
@@ -14,7 +18,8 @@ from raftq.testing import MemoryQueue
 from raftq.worker.shared_state import SharedState
 from raftq.worker.worker import control_of
 from raftq.workflows.execution import replay_cache
-from raftq.workflows.execution.replay_cache import ReplayCache
+from raftq.workflows.execution.replay_cache import Cached, ReplayCache
+from raftq.workflows.journal import Bookmark
 
 ITEMS = replay_cache.REPLAYED_IN_TESTS + 10
 
@@ -111,28 +116,93 @@ def test_cache_has_one_bound_for_all_functions(app, jobs, log, monkeypatch):
     for delay, (name, size) in enumerate({"a": 0, "b": 0, "c": 0, "large": 1_000_000}.items()):
         app.workflow(name=name)(order).options(delay=delay).enqueue(name, "x" * size)
     jobs.advance("20s")
-    assert log[4:] == ["a", "large"]  # one that can never fit evicts no other
+    assert log[4:] in (["a", "large"], ["b", "large"])  # one that can never fit evicts no other
 
 
 @pytest.mark.usefixtures("caching")
 @pytest.mark.parametrize("is_argument", [False, True])
-@pytest.mark.parametrize(("size", "kept"), [(70_000, 3), (300_000, 1)])
-def test_cache_counts_decoded_values(app, jobs, log, monkeypatch, is_argument, size, kept):
-    monkeypatch.setattr(replay_cache, "MAX_BYTES", 4 << 20)
+@pytest.mark.parametrize(
+    ("rows", "kept"),
+    [("x" * 100_000, 5), ("x" * 100_000 + "🙂", 2), ([1000] * 10_000, 2), ([{}] * 10_000, 1)],
+    ids=["text", "wide text", "numbers", "objects"],
+)
+def test_cache_counts_decoded_values(app, jobs, log, monkeypatch, is_argument, rows, kept):
+    monkeypatch.setattr(replay_cache, "MAX_BYTES", 1_400_000)
 
-    def load() -> str:
-        return "x" * size
+    def load() -> Any:
+        return rows
 
     @app.workflow
-    async def poll(flow, rows: str) -> None:
+    async def poll(flow, given: Any) -> None:
         log.append("began")
-        rows = rows or await flow.step(load)
+        given = given or await flow.step(load)
         await flow.sleep("30s")
 
     for delay in range(5):
-        poll.options(delay=delay).enqueue(load() if is_argument else "")
+        poll.options(delay=delay).enqueue(rows if is_argument else "")
     jobs.advance("1m")
     assert len(log) == 10 - kept
+
+
+@pytest.mark.usefixtures("caching")
+def test_cache_adds_up_the_results_of_all_claims(app, jobs, log, monkeypatch):
+    put = ReplayCache.put
+    monkeypatch.setattr(
+        ReplayCache, "put", lambda *args: log.append(args[2].entries_bytes // 200_000) or put(*args)
+    )
+
+    @app.workflow
+    async def poll(flow) -> None:
+        for _ in range(3):
+            await flow.step(lambda: "x" * 100_000)
+            await flow.sleep("1s")
+
+    poll.enqueue()
+    jobs.advance("3s")
+    assert log == [1, 2, 3]
+
+
+async def count_misses(wakeups: list[tuple[str, int]]) -> Counter[str]:
+    """Wake workflows, given as their ids and the sizes of their entries, with a cache that has room for 128."""
+    machine = SimpleNamespace(is_deadlocked=lambda: False, sleeps_beyond=lambda _: False)
+    cache, misses, mark = ReplayCache(), Counter[str](), Bookmark("", 0, b"", 0)
+    for id_, size in wakeups:
+        misses[id_] += cache.take(("", id_)) is None
+        body_bytes = replay_cache.SYNC_BODY_BYTES - size
+        cache.put(("", id_), Cached(machine, mark, body_bytes, size, lambda: None), 0)
+    cache.clear()
+    return misses
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("count", "max_share"), [(128, 0), (140, 0.15), (192, 0.45), (256, 0.65)])
+async def test_replays_grow_gradually_if_workflows_wake_in_turns(count, max_share):
+    misses = await count_misses([(str(id_), 1_000) for id_ in range(count)] * 6)
+    assert max(0, count - 128) <= (misses.total() - count) / 5 <= max_share * count
+
+
+@pytest.mark.asyncio
+async def test_long_workflow_stays_cached_among_short_ones_that_never_wake():
+    turns = [[(str(id_), 1_000), ("long", 100_000)] for id_ in range(500)]
+    assert (await count_misses([*chain(*turns)]))["long"] == 1
+
+
+def test_in_memory_app_replays_many_long_sleeps_only_when_they_have_doubled(
+    app, jobs, log, monkeypatch
+):
+    monkeypatch.setattr(replay_cache, "REPLAYED_IN_TESTS", 3)
+    turns = set()
+
+    @app.workflow
+    async def poll(flow) -> None:
+        log.append(len(turns))
+        for turn in range(18):
+            turns.add(turn)
+            await flow.sleep("1h")
+
+    poll.enqueue()
+    jobs.advance("1d")
+    assert log == [0, 1, 2, 3, 4, 8, 16]
 
 
 @pytest.mark.usefixtures("caching")
