@@ -1,13 +1,13 @@
-"""Read the tables of ``docs/procedures.md``."""
+"""Read the tables of ``tests/support/procedures.md``."""
 
 import re
 
 from tests.support.processes.node import REPOSITORY
 
 
-def manual_table(heading: str = "") -> dict[str, dict[str, str]]:
+def expected_table(heading: str = "") -> dict[str, dict[str, str]]:
     """Return the cells of the first table after a heading, by procedure and store."""
-    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", (REPOSITORY / "docs/procedures.md").read_text())
+    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", (REPOSITORY / "tests/support/procedures.md").read_text())
     start = text.index("| procedure |", text.index(heading))
     lines = text[start:].partition("\n\n")[0].replace("`", "").splitlines()
     (_, *stores), _, *rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]

@@ -1,4 +1,4 @@
-"""Real nodes do what each cell of the table in ``docs/procedures.md`` says.
+"""Real nodes do what each cell of the table in ``tests/support/procedures.md`` says.
 
 Each store gets a customer's data that no other store has. After a procedure, the test observes which nodes serve that
 data and which files contain it, names that with one of the table's words, and compares the row.
@@ -21,7 +21,7 @@ from tests.integration.cluster.procedure_site import (
     is_served,
     move_prefix,
 )
-from tests.support.procedures import manual_table
+from tests.support.procedures import expected_table
 from tests.support.processes.cluster import until
 from tests.support.processes.hasty_raftqd import POISONED
 from tests.support.processes.node import NodeProcess
@@ -143,15 +143,15 @@ PROCEDURES: Final[dict[str, Callable[[Site], After]]] = {
 }
 
 
-def test_procedures_cover_the_table_of_the_manual() -> None:
-    assert {name.partition(",")[0] for name in PROCEDURES} == manual_table().keys()
-    assert all(row.keys() == FOLDERS.keys() for row in manual_table().values())
+def test_procedures_cover_the_table() -> None:
+    assert {name.partition(",")[0] for name in PROCEDURES} == expected_table().keys()
+    assert all(row.keys() == FOLDERS.keys() for row in expected_table().values())
 
 
 @pytest.mark.parametrize("name", PROCEDURES)
-def test_procedure_does_with_each_store_what_the_manual_says(name: str, site: Site) -> None:
+def test_procedure_does_with_each_store_what_the_table_says(name: str, site: Site) -> None:
     after = PROCEDURES[name](site)
-    for store, cell in manual_table()[name.partition(",")[0]].items():
+    for store, cell in expected_table()[name.partition(",")[0]].items():
         # A compaction can remove deleted data at any time.
         assert after.word_for(store) in {cell, cell.replace("deleted", "purged")}, store
 

@@ -1,0 +1,16 @@
+"""The manual stays short enough to read. Save words by deleting copies, and not by compressing sentences."""
+
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+MAX_README_WORDS: Final = 1_000
+
+
+def word_count(text: str) -> int:
+    """Count as ``wc -w`` does."""
+    return len(text.split())
+
+
+def test_readme_is_within_word_limit() -> None:
+    assert word_count((ROOT / "README.md").read_text("utf-8")) <= MAX_README_WORDS
