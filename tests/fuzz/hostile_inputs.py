@@ -125,7 +125,8 @@ _JSON: Final = {
     "many inserts": b'{"inserts":[' + b",".join([b'{"queue":"q"}'] * (SIZE // 14)) + b"]}",
     "brackets in a text": b'"' + b"[" * SIZE + b'"',
 }
-_ZEROS: Final = b"0" * (MAX_LINE_BYTES - 100)  # a backtracking parser once took 60 s for this input
+_ZEROS: Final = b"0" * (MAX_LINE_BYTES - 100)  # stalls a parser that backtracks
+
 _LINES_WITHIN_LIMIT: Final = {
     "zeros within a line": b"1 enq q " + _ZEROS,
     "zeros and an end": b"1 enq q " + _ZEROS + b"\n",

@@ -44,7 +44,6 @@ QUANTITIES = (  # in the order in which ``workflow_library.py`` prints them
 )
 PROGRAM_S = 300.0
 LONG_STEPS = 100
-OLD_BYTES = 53_495  # bytes per step at commit 45d30bb3, where each step rewrote all results
 
 
 @contextmanager
@@ -139,7 +138,7 @@ def bytes_row() -> dict[str, Any]:
         "name": f"steps, {LONG_STEPS} of 1 kB: bytes written",
         "value": size,
         "unit": "B/step",
-        "note": f"1/{OLD_BYTES / size:.0f} of commit 45d30bb3",
+        "note": "a step writes only its own result",
     }
 
 

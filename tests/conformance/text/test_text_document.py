@@ -13,7 +13,7 @@ from raftq_cluster.servers.text import batch, limits, parser
 
 DOCS = Path(__file__).parents[3] / "docs"
 DOCUMENT = (DOCS / "text-protocol.md").read_text("utf-8")
-FOR_TASKQ = (DOCS / "predecessors.md").read_text("utf-8")
+FOR_TASKQ = (DOCS.parent / "cluster/raftq_cluster/servers/text/DESIGN.md").read_text("utf-8")
 EXCHANGES = re.findall(r"^```\n(C> .*?)^```$", DOCUMENT + FOR_TASKQ, flags=re.MULTILINE | re.DOTALL)
 
 

@@ -1,6 +1,6 @@
 """The Raft backend, from ``deploy/kubernetes.yml``.
 
-Each situation is one in which an earlier version of the file or the page stopped the cluster, or misled people.
+Each situation is one in which a mistake in that file or in the manual would stop the cluster, or mislead an operator.
 """
 
 import ssl
