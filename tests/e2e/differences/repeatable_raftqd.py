@@ -73,7 +73,7 @@ class _SteppedClock(LogClock):
 
 if __name__ == "__main__":
     timing = Timing(max_election_s=1 if "n1" in sys.argv else _NEVER, step_down_s=_NEVER)
-    # Resolved by name, because this program also runs 0.1.0, where ``engine`` is a module and not a package.
+    # In the checkout that is compared, ``engine`` may be a module or a package.
     environment = resolve_name("raftq_cluster.node:NodeEnvironment")
     engine = resolve_name("raftq_cluster.backends.raft.engine")
     patch.object(getattr(engine, "engine", engine), "proposals_command", _traced_command).start()
