@@ -112,6 +112,13 @@ async def test_code_without_uses_takes_queue_out_of_limit(client):
     assert REFUND not in await settings(client)
 
 
+async def test_rollback_to_code_with_uses_says_why_it_waits(client, caplog):
+    await start(client, code(rate="5/s"))
+    await start(client, code(on=PAID))
+    assert await start(client, code(rate="5/s")) == {REFUND}
+    assert f"newer code has configured {REFUND}" in caplog.text
+
+
 async def test_removal_of_uses_is_repeated_after_interruption(client, cluster):
     await start(client, code(rate="5/s"))
     cluster.fail_next("configure", raftq.Unavailable("no leader"))
