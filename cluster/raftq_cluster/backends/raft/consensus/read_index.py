@@ -199,7 +199,11 @@ class ReadIndex:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
 
     def ask_again(self, commit: int) -> None:
-        """Ask a new leader about the reads that wait for an index above ``commit``, which its log may never reach."""
+        """Ask a new leader about the reads that wait for an index above ``commit``, which its log may never reach.
+
+        That includes the unconfirmed reads, because a late reply of the previous leader could name such an index.
+        """
+        self._requeue_unconfirmed()
         for confirmed in self._applying:
             if confirmed.read_index > commit:
                 self._new_reads += confirmed.reads

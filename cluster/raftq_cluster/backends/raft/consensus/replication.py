@@ -218,9 +218,16 @@ class Replication:
             progress.awaited = max(progress.awaited, index)
 
     def waiting_below(self, peers: Iterable[str], index: int) -> list[str]:
-        """Return those of ``peers`` whose clients wait for a commit, and that have not been offered ``index``."""
+        """Return those of ``peers`` whose clients wait for a commit, and that have not been offered ``index``.
+
+        Leave out a peer that needs a snapshot. It could not use an offer, for which all reads would have to wait.
+        """
         return [
-            it for it in peers if self._peers[it].is_waiting and self._peers[it].offered < index
+            peer
+            for peer in peers
+            if (progress := self._peers[peer]).is_waiting
+            and progress.offered < index
+            and progress.next > self._log.memory.base_index
         ]
 
     def send_offer(self, peer: str, offer: CommitOffer) -> None:

@@ -7,6 +7,7 @@ from tests.support.virtual.raft_subject import append, members, noops
 from raftq_cluster.backends.raft.log_entries import config_command, format_command
 from raftq_cluster.backends.raft.messages import (
     AppendEntries,
+    AppendReject,
     CommitOffer,
     ForwardProposals,
     HigherTerm,
@@ -170,6 +171,37 @@ async def test_read_asks_new_leader_if_its_offered_entry_is_lost(subject):
     assert not read.done()
     (asked,) = n1.sent("n3", ReadIndexInTerm)
     await n1.give("n3", ReadIndexReply(asked.number, 2))
+    assert read.done()
+
+
+async def test_read_ignores_late_reply_of_earlier_leader(subject):
+    n1 = subject()
+    await n1.give("n2", append(1, rows=noops(1), commit=1))
+    read = n1.engine.confirm()
+    await n1.group.settle()
+    await n1.give("n3", append(2, after=(1, 1), rows=noops(2), commit=2))
+    await n1.give("n2", ReadIndexReply(n1.sent("n2", ReadIndexInTerm)[0].number, 9))
+    await n1.group.pass_s(0.3)
+    assert not read.done()
+    await n1.give("n3", ReadIndexReply(n1.sent("n3", ReadIndexInTerm)[0].number, 2))
+    assert read.done()
+
+
+async def test_follower_that_needs_a_snapshot_holds_up_no_read(subject):
+    n1 = subject(2)
+    await n1.follow(1)
+    n1.engine.install(5, 1, Machine(), n1.group.members)
+    await n1.serve()
+    n1.engine.append_config(config_command(members(3)))
+    await n1.acknowledge("n2")
+    n1.group.add("n3").engine.stop("the test speaks for this node")
+    n1.group.hold("n1", "n3")
+    await n1.give("n3", AppendReject(n1.raft.term, 2, 0, 1))
+    assert "n3" in n1.node.snapshots.wanted
+    await n1.submit(put("a"))  # n2 has failed, so this waits for the snapshot
+    await n1.give("n3", ReadIndexInTerm(1, n1.raft.term))
+    read = n1.engine.confirm()
+    await n1.echo_round("n3")
     assert read.done()
 
 
