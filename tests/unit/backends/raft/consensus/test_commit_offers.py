@@ -1,9 +1,12 @@
 """If the leader and one follower are a majority, a request at that follower needs one round trip."""
 
+import asyncio
+
 import pytest
 from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members, noops
 
+from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.log_entries import config_command, format_command
 from raftq_cluster.backends.raft.messages import (
     AppendEntries,
@@ -55,6 +58,17 @@ async def test_follower_commits_no_offer_before_it_has_matched_the_log(subject):
     assert n1.raft.commit_index == 1
 
 
+async def test_follower_commits_no_offer_before_its_term_is_on_disk(subject, monkeypatch):
+    n1 = subject()
+    with monkeypatch.context() as patch:  # the log and the term are in different files
+        patch.setattr(type(n1.node.disk), "vote_is_durable", False)
+        await n1.give("n2", append(1, rows=noops(1)))
+        await n1.give("n2", CommitOffer(1, 1))
+        assert (n1.node.disk.durable_index, n1.raft.commit_index) == (1, 0)
+    await n1.give("n2", append(1, after=(1, 1)))
+    assert n1.raft.commit_index == 1
+
+
 async def test_offer_ends_with_its_term(subject):
     n1 = subject()
     await n1.give("n2", append(1))
@@ -71,6 +85,7 @@ async def test_offer_is_void_once_follower_knows_a_later_term(subject):
     await n1.give("n2", append(1, rows=noops(1)))
     await n1.give("n3", HigherTerm(2))
     await n1.give("n2", CommitOffer(1, 1))
+    await n1.give("n3", CommitOffer(2, 1))  # for another entry than the one in this log
     assert n1.raft.commit_index == 0
 
 
@@ -79,7 +94,10 @@ async def test_offer_commits_entry_of_earlier_term_only_with_one_of_current_term
     await n1.give("n2", append(2, rows=noops(1)))
     await n1.give("n2", CommitOffer(2, 2))
     assert n1.raft.commit_index == 0
+    n1.node.auto_sync = False
     await n1.give("n2", append(2, after=(1, 1), rows=noops(2)))
+    assert n1.raft.commit_index == 0
+    await n1.sync()
     assert n1.raft.commit_index == 2
 
 
@@ -112,6 +130,53 @@ async def test_offer_replaces_the_commit_notice_and_is_repeated_after_a_reconnec
     appends = n1.sent("n2", AppendEntries)
     await n1.acknowledge("n3")
     assert n1.sent("n2", AppendEntries) == appends
+
+
+async def test_leader_offers_each_index_once_and_only_while_clients_wait(subject):
+    n1 = subject()
+    await n1.serve()
+    await forward(n1, "n2")
+    n1.node.auto_sync = False
+    n1.group.seconds += 0.01  # the pause between pipelined entries
+    await forward(n1, "n2", 2)
+    assert [offer.index for offer in n1.sent("n2", CommitOffer)] == [2]
+    await n1.sync()
+    n1.node.auto_sync = True
+    n1.group.seconds += 0.01
+    await n1.submit(put("local"))
+    assert n1.node.disk.durable_index == 4
+    assert [offer.index for offer in n1.sent("n2", CommitOffer)] == [2, 3]
+
+
+async def test_leader_offers_no_entry_that_is_not_on_its_disk(subject):
+    n1 = subject()
+    await n1.serve()
+    n1.node.auto_sync = False
+    await forward(n1, "n2")
+    await forward(n1, "n2", 2)
+    n1.group.seconds += 0.01  # the pause between pipelined entries
+    await n1.sync()
+    assert n1.node.disk.memory.last_index == 3
+    assert n1.sent("n2", CommitOffer) == [CommitOffer(n1.raft.term, 2)]
+
+
+async def test_follower_gets_no_offer_once_it_has_been_sent_the_awaited_commit(subject):
+    n1 = subject()
+    await n1.serve()
+    await n1.give("n2", ReadIndexInTerm(1, n1.raft.term))
+    assert n1.sent("n2", AppendEntries)[-1].commit == 1
+    await n1.submit(put("local"))
+    assert n1.sent("n2", CommitOffer) == []
+
+
+async def test_read_does_not_hide_later_write_that_awaits_its_offer(subject):
+    n1 = subject()
+    await n1.serve()
+    n1.node.auto_sync = False
+    await forward(n1, "n2")
+    await n1.give("n2", ReadIndexInTerm(1, n1.raft.term))
+    await n1.sync()
+    assert n1.sent("n2", CommitOffer) == [CommitOffer(n1.raft.term, 2)]
 
 
 async def test_leader_skips_no_round_trip_while_members_change(subject):
@@ -174,6 +239,23 @@ async def test_read_asks_new_leader_if_its_offered_entry_is_lost(subject):
     assert read.done()
 
 
+async def test_asking_again_loses_no_read():
+    reads = ReadIndex(lambda _peer, _message: True)
+    futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
+    for future in futures:
+        reads.add(future)
+        reads.ask("n2", 0.0)
+    reads.on_response(1, 5)
+    reads.on_response(2, 6)
+    reads.ask_again(5)
+    reads.release(5)
+    assert [future.done() for future in futures] == [True, False, False]
+    reads.ask("n3", 0.0)
+    reads.on_response(4, 5)
+    reads.release(5)
+    assert all(future.done() for future in futures)
+
+
 async def test_read_ignores_late_reply_of_earlier_leader(subject):
     n1 = subject()
     await n1.give("n2", append(1, rows=noops(1), commit=1))
@@ -196,7 +278,7 @@ async def test_follower_that_needs_a_snapshot_holds_up_no_read(subject):
     await n1.acknowledge("n2")
     n1.group.add("n3").engine.stop("the test speaks for this node")
     n1.group.hold("n1", "n3")
-    await n1.give("n3", AppendReject(n1.raft.term, 2, 0, 1))
+    await n1.give("n3", AppendReject(n1.raft.term, 2, 0, 5))
     assert "n3" in n1.node.snapshots.wanted
     await n1.submit(put("a"))  # n2 has failed, so this waits for the snapshot
     await n1.give("n3", ReadIndexInTerm(1, n1.raft.term))
