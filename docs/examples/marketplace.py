@@ -1,4 +1,9 @@
-"""Pay for orders, publish each payment to a topic, and trace one order."""
+"""Pay for orders, publish each payment to a topic, and trace one order.
+
+The program places three orders, and runs its own worker:
+
+    python marketplace.py
+"""
 
 import raftq
 from raftq.testing import InMemoryApp

@@ -1,4 +1,12 @@
-"""Send orders to a rate-limited API."""
+"""Send orders to a rate-limited API.
+
+The API allows 10 requests per second, and 2 concurrent requests per customer. Two functions share this limit,
+however many workers you run. If the API throttles a customer, all that customer's jobs wait for the ``Retry-
+After``. If the API is down, all jobs wait without using their attempts.
+
+    raftq work orders --concurrency 20
+    python orders.py
+"""
 
 import raftq
 from raftq.testing import InMemoryApp

@@ -1,4 +1,10 @@
-"""Import any number of rows every night, on all workers. Finished chunks survive a worker crash."""
+"""Import any number of rows every night, on all workers. Finished chunks survive a worker crash.
+
+    raftq work prices --processes 2
+
+A scheduled workflow starts one job per 500 rows. If a chunk fails 5 times, the import fails. Fix the cause and run
+``raftq requeue /prices --all``.
+"""
 
 import sqlite3
 from contextlib import closing

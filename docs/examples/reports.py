@@ -1,4 +1,10 @@
-"""A FastAPI server that starts a job in one endpoint, and returns its progress or result in another."""
+"""A FastAPI server that starts a job in one endpoint, and returns its progress or result in another.
+
+Run a worker and the server:
+
+    raftq work reports
+    uvicorn reports:web
+"""
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse

@@ -1,6 +1,11 @@
 """An order that is reserved, charged, approved if it is large, and shipped.
 
-If any of that fails, the rest is undone.
+If the order is declined, times out, is cancelled or fails, compensations refund the payment and release the stock.
+Only a failure is dead-lettered.
+
+    raftq work saga
+    python saga.py 7                            # prints the workflow's id
+    raftq send ID approval true
 """
 
 import sys

@@ -1,4 +1,11 @@
-"""One workflow for each customer: it charges in each period, and answers changes of the plan."""
+"""One workflow for each customer: it charges in each period, and answers changes of the plan.
+
+Each request for more or fewer seats is applied once, even if it is retried while workers and the leader are killed.
+
+    raftq work subscription
+    python subscription.py acme 4 click-1       # prints 4950, however often you run it
+    raftq send /billing/subscription add_seats 2 --task-key acme --wait 10s
+"""
 
 import sys
 from datetime import datetime, timedelta

@@ -1,4 +1,10 @@
-"""Generate image thumbnails."""
+"""Generate image thumbnails.
+
+It requires ``pillow``, and workers on other machines need the images at the same path.
+
+    raftq work thumbnails --processes 2
+    python thumbnails.py holiday/*.jpg          # prints the thumbnails' paths
+"""
 
 import sys
 import tempfile

@@ -1,4 +1,15 @@
-"""Document ingestion for several tenants: the jobs and workflows, which ``raftq work ingest`` runs."""
+"""Document ingestion for several tenants: the jobs and workflows, which ``raftq work ingest`` runs.
+
+- A document is its workflow's argument, so it survives any crash, and needs no object store.
+- The model runs on GPU machines, for 64 chunks at a time: ``embed`` is a batch job with a ``pool``.
+- One tenant's binary file fails no other document, because a job is dead-lettered only for its own failure.
+- A partner allows five calls a second for each tenant, and answers 429. That takes ``rate_per_group``, and ``Snooze``
+  with ``scope="group"``. Children inherit the group.
+- Confidential documents wait for a review, which is a signal.
+- The browser shows the progress from the workflow's stream, as server-sent events.
+- The nightly re-index yields to uploads, and spares the history. It has ``max_running``, and its children inherit
+  ``priority=-1`` and ``history=False``.
+"""
 
 import asyncio
 import hashlib
