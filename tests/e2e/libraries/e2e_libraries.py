@@ -6,7 +6,6 @@ It runs in the script's environment.
 import json
 import subprocess
 from collections.abc import Callable, Iterator
-from textwrap import dedent
 from typing import Any, Final
 
 import pytest
@@ -16,8 +15,7 @@ from tests.support.postgres.server import shared_server
 from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment
 
 PYTHON: Final = REPOSITORY / ".venv/libraries/bin/python"
-_PAGE: Final = (REPOSITORY / "docs/jobs/middleware.md").read_text("utf-8")
-_RECIPE: Final = _PAGE[_PAGE.index("    from asgiref") :].partition("\n## ")[0]
+_RECIPE: Final = (REPOSITORY / "docs/examples/django-tenants/schemas.py").read_text("utf-8")
 FILES: Final = {
     "settings.py": """
 SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", "customers"]
@@ -45,7 +43,7 @@ class Orders(AppConfig):
     def ready(self):
         import orders.recipe
 """,
-    "orders/recipe.py": dedent(_RECIPE).replace("django.tasks", "django_tasks"),
+    "orders/recipe.py": _RECIPE.replace("django.tasks", "django_tasks"),
     "orders/tasks.py": """
 import asyncio, raftq
 from django_tasks import task
