@@ -64,6 +64,7 @@ class AppState:
         # The resources that workers open at startup, as tuples of (worker pool, resource name, resource).
         self.pool_resources: list[tuple[str, str, Any]] = []
         self.limits: dict[str, Limit] = {}  # by path
+        self.workers: set[object] = set()  # those that are running in this process
         self.header_hooks: list[HeaderHook] = []
         self.in_memory: InMemory | None = None
         """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""

@@ -13,6 +13,7 @@ another release.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol, cast
 
 from raftq.client.async_client import AsyncClient
@@ -35,6 +36,7 @@ from raftq.jobs.limits.limit import Limit, limit_spec
 from raftq.jobs.resources import open_resource
 from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.transport.backoff import Backoff
+from raftq.transport.clock import Clock
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.calls.handlers import Handler
 from raftq.worker.logs.logs import abbreviate_queues
@@ -102,7 +104,7 @@ def worker_of(
 
     control.on_start = load_and_store
     control.held_queues = deploy_sync.held_queues
-    control.background = deploy_sync.keep_updated
+    control.background = partial(_while_running, apps, deploy_sync)
     for app, function in runnable:
         if spec_of(function).is_workflow:
             cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
@@ -110,6 +112,19 @@ def worker_of(
             handler = job_handler(function, _middlewares_of(app, function))
             handle_jobs(worker, function, handler, spec_of(function).config.backoff)
     return worker
+
+
+async def _while_running(
+    apps: Sequence[WorkerApp], deploy_sync: DeploySync, client: AsyncClient, clock: Clock
+) -> None:
+    """Keep the code's declarations stored, and let the apps know that they have a worker in this process."""
+    for app in apps:
+        app_state(app).workers.add(deploy_sync)
+    try:
+        await deploy_sync.keep_updated(client, clock)
+    finally:
+        for app in apps:
+            app_state(app).workers.discard(deploy_sync)
 
 
 def _select(

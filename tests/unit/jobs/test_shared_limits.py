@@ -8,7 +8,7 @@ import pytest
 
 import raftq
 from raftq.jobs.limits.outages import OutageDetector
-from raftq.testing import InMemoryApp
+from raftq.testing import InMemoryApp, MemoryQueue
 
 
 class Partner:
@@ -221,6 +221,26 @@ def test_direct_call_of_limited_function_is_refused_only_in_job():
     bypass = partner.app.job(name="bypass", attempts=1)(lambda: partner.refund("a"))
     with partner.app.inline(), pytest.raises(raftq.MisuseError, match=r"write refund\.enqueue"):
         bypass.enqueue()
+
+
+@pytest.mark.asyncio
+async def test_direct_call_is_refused_in_a_thread_of_a_job():
+    partner, errors = Partner(rate="1/s"), asyncio.Queue()
+
+    @partner.app.job
+    async def bypass() -> None:
+        call = asyncio.get_running_loop().run_in_executor(None, partner.refund, "a")
+        errors.put_nowait(*await asyncio.gather(call, return_exceptions=True))
+
+    async with MemoryQueue().async_client() as client:
+        await client.put(bypass.queue, {})
+        worker = partner.app.worker(client=client)
+        serving = asyncio.create_task(worker.serve())
+        error = await errors.get()
+        worker.stop()
+        await serving
+    assert isinstance(error, raftq.MisuseError)
+    await asyncio.to_thread(partner.refund, "after the worker")
 
 
 def items(_items: list[int]) -> None: ...
