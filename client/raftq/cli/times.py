@@ -1,6 +1,7 @@
 """Parse and format times for the command line. Internally, a time is in milliseconds since the epoch."""
 
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from raftq.wire.durations import SECOND_MS
@@ -28,6 +29,7 @@ def parse_moment_ms(text: str) -> int:
     return ms
 
 
+@lru_cache(maxsize=16)  # most tasks have the same time in several fields
 def rfc3339(ms: int) -> str:
     """Format a time in UTC, with milliseconds. Later times than the year 9999 are clamped to its end."""
     from datetime import UTC

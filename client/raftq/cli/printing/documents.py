@@ -93,15 +93,18 @@ def _optional_task_fields() -> frozenset[str]:
 
 def doc_document(row: "Doc | Task", *, with_value: bool = True) -> Document:
     """Describe a doc. Its value is encoded like that of a task."""
-    contents = ("value", "job_header", "result")
-    names = tuple(name for name in row.__struct_fields__ if not name.startswith(contents))
-    document = _fields(row, names)
+    document = _fields(row, _without_contents(row.__struct_fields__))
     if not with_value:
         return document
     value = stored_value(row)
     return document | (
         {"value_b64": _base64(value)} if isinstance(value, bytes) else {"value": value}
     )
+
+
+@cache
+def _without_contents(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(name for name in names if not name.startswith(("value", "job_header", "result")))
 
 
 def _base64(value: bytes) -> str:
@@ -170,7 +173,10 @@ def about_shard(reply: "ClusterReply | VerifyReply", message: str) -> str:
 
 def _fields(row: object, names: tuple[str, ...]) -> Document:
     """Return the attributes ``names`` of a row, in this order, with their times formatted."""
-    return {name: _json_value(name, getattr(row, name)) for name in names}
+    document = {name: getattr(row, name) for name in names}
+    for name in document.keys() & _TIME_FIELDS:
+        document[name] = _json_value(name, document[name])
+    return document
 
 
 def _json_value(name: str, value: Any) -> Any:

@@ -23,7 +23,6 @@ from raftq.safe_text.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
-    from rich.table import Table
 
 _UNLIMITED_WIDTH: Final = 10_000  # in effect unlimited: tables in pipes and files are not truncated
 _GAP: Final = 2  # spaces between columns
@@ -91,7 +90,7 @@ class Printer:
     def document(self, document: Document) -> None:
         """Print one JSON document: on one line for ``jsonl``, otherwise indented."""
         indent = 0 if self.fmt == "jsonl" else 2
-        echo(json_text(document, indent), keep="\n")
+        echo(*json_text(document, indent).split("\n"))
 
     def _check_columns(self, layout: TableLayout) -> None:
         known = [column.name for column in layout.columns]
@@ -134,12 +133,7 @@ def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now
     max_width = _available_width()
     has_default_columns = printer.fmt == "table" and not printer.columns
     omitted = drop_spare_columns(texts, max_width) if has_default_columns else []
-    # A table of rich takes a millisecond for each row. If the lines are still too wide, the terminal wraps them.
-    columns = [
-        [_fitted(cell, width, right=column.right) for cell in (column.header, *texts[column])]
-        for column, width in _widths(texts, max_width).items()
-    ]
-    header, *lines = map((" " * _GAP).join, zip(*columns, strict=True))
+    header, *lines = table_lines(texts, max_width)  # if they are too wide, the terminal wraps them
     open_console(_UNLIMITED_WIDTH).out(header, style="bold", highlight=False)
     echo(*lines)
     printer.report_omitted(omitted)
@@ -194,23 +188,13 @@ def drop_spare_columns(texts: dict[Column, list[str]], max_width: int) -> list[s
     return omitted
 
 
-def make_table(texts: Mapping[Column, Sequence[str]], max_width: int) -> "Table":
-    """Return a borderless table, for a screen that is redrawn."""
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
-    for column, width in _widths(texts, max_width).items():
-        table.add_column(
-            column.header,
-            justify="right" if column.right else "left",
-            no_wrap=True,
-            overflow="ellipsis",
-            width=width,
-        )
-    for line in zip(*texts.values(), strict=True):
-        table.add_row(*(Text(cell) for cell in line))
-    return table
+def table_lines(texts: Mapping[Column, Sequence[str]], max_width: int) -> list[str]:
+    """Return the header and a line for each row. A table of rich would take a millisecond for each."""
+    columns = [
+        [_fitted(cell, width, right=column.right) for cell in (column.header, *texts[column])]
+        for column, width in _widths(texts, max_width).items()
+    ]
+    return list(map((" " * _GAP).join, zip(*columns, strict=True)))
 
 
 def _widths(texts: Mapping[Column, Sequence[str]], max_width: int) -> dict[Column, int]:
@@ -235,7 +219,7 @@ def _width_range(column: Column, texts: Sequence[str]) -> tuple[int, int]:
 
 
 def _write_json(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
-    echo(json_text(printer.documents(layout, rows), 2), keep="\n")
+    echo(*json_text(printer.documents(layout, rows), 2).split("\n"))
 
 
 def _write_jsonl(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:

@@ -12,8 +12,8 @@ from raftq.safe_text.printable import printable
 
 def echo(*lines: str, err: bool = False, end: str = "\n", keep: str = "") -> None:
     """Print each argument as one line, with JSON escapes for all unprintable characters except those in ``keep``."""
-    for line in lines:
-        click.echo(printable(line, keep) + end, err=err, nl=False)
+    if lines:
+        click.echo("".join([printable(line, keep) + end for line in lines]), err=err, nl=False)
 
 
 def make_stdout_private() -> None:
