@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from tests.support.state_machine.doc_table import transact
-from tests.support.state_machine.task_table import START_MS, TaskTable
+from tests.support.state_machine.task_table import START_MS, TaskTable, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -64,6 +64,16 @@ def test_queues_query_unites_prefixes_and_names() -> None:
 def test_queues_query_begins_at_start(prefixes: tuple[str, ...], names: tuple[str, ...]) -> None:
     found = filled().ask(queries.Queues(prefixes, names, 2, start="/a/two"))
     assert [row.name for row in found] == ["/a/two", "/b/key=value"]
+
+
+def test_queues_query_of_schedules_lists_only_their_queues_with_tasks() -> None:
+    table = filled()
+    inserts = [op.Insert(f"/{app}/raftq-schedules", app) for app in "ab"]
+    table.do(op.with_header(modify(inserts=inserts), is_scheduler=True))
+    table.delete(table.task("a"))
+    found = table.ask(queries.Queues((), (), 9, of_schedules=True))
+    assert counts(found) == {"/b/raftq-schedules": 1}
+    assert list(table.machine.schedule_queues) == ["/b/raftq-schedules"]
 
 
 def test_queues_query_with_unmatched_prefix_is_empty() -> None:
