@@ -14,6 +14,7 @@ import statistics
 import time
 from collections.abc import Callable
 from itertools import cycle
+from typing import cast
 
 import msgspec
 
@@ -74,8 +75,7 @@ class Connection(asyncio.Protocol):
         self._begin_s = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self._transport = cast(asyncio.Transport, transport)
         self._start()
 
     def data_received(self, data: bytes) -> None:

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench_table.earlier import run_alternately, unpacked
+from bench_table.machine import describe_machine
 from bench_table.programs import PROGRAMS, with_options
 from bench_table.rows import regressions, save, table
 from bench_table.running import BenchmarkFailedError, run
@@ -83,7 +84,7 @@ def main() -> int:
     if ratios:
         print(f"\nThis version beside {given.beside}:", *ratios, sep="\n")
     if given.save:
-        save(rows, given.save)
+        save(rows, given.save, describe_machine())
     slow = regressions(rows, given.against, given.ratio) if given.against else []
     for regression in slow:
         print(f"slower than the baseline allows: {regression}", file=sys.stderr)

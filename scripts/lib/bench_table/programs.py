@@ -141,6 +141,8 @@ PROGRAMS = (
     Program("compare", "peers/typescript.py", is_long=True, takes_scale=True),
     Program("compare", "peers/job_libraries.py", is_long=True, takes_scale=True),
     Program("compare", "peers/rabbitmq.py", is_long=True, takes_scale=True),
+    Program("compare", "peers/nats_jetstream.py", is_long=True, takes_scale=True),
+    Program("nats", "peers/nats_jetstream.py", is_long=True, takes_scale=True),
     Program("celery", "peers/celery_brokers.py", is_long=True, takes_scale=True),
     Program("workflows", "peers/workflows.py", is_long=True),
     Program("batches", "batch_jobs.py", takes_scale=True),

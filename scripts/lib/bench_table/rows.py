@@ -93,10 +93,11 @@ def table(rows: Iterable[Row]) -> str:
     )
 
 
-class Baseline(msgspec.Struct):
-    """The file of ``--save``: the interpreter of a run, and its medians by name."""
+class Baseline(msgspec.Struct, kw_only=True):
+    """The file of ``--save``: the interpreter and the machine of a run, and its medians by name."""
 
     python: str
+    machine: str = ""
     medians: dict[str, float]
 
 
@@ -111,11 +112,12 @@ def python_build(configure_arguments: str, prefix: str) -> str:
     return "built without `--enable-optimizations`"
 
 
-def save(rows: Iterable[Row], path: Path) -> None:
+def save(rows: Iterable[Row], path: Path, machine: str = "") -> None:
     """Keep the medians as a baseline."""
     build = python_build(sysconfig.get_config_var("CONFIG_ARGS"), sys.base_prefix)
     python = f"Python {platform.python_version()}, {build}"
-    baseline = msgspec.to_builtins(Baseline(python, {row.name: row.median for row in rows}))
+    medians = {row.name: row.median for row in rows}
+    baseline = msgspec.to_builtins(Baseline(python=python, machine=machine, medians=medians))
     path.write_text(json.dumps(baseline, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
