@@ -153,6 +153,7 @@ PROGRAMS = (
     Program("claim-order", "claim_order.py", is_long=True, takes_scale=True, takes_beside=True),
     Program("updates", "workflow_updates.py", is_long=True, takes_scale=True, is_portable=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
+    Program("replays", "workflow_replays.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
     Program(
         "workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True, is_portable=True
