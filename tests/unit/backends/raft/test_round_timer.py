@@ -57,9 +57,20 @@ async def test_round_timer_can_be_set_again_after_firing() -> None:
     loop, rung = FakeLoop(), []
     bell = alarm(loop, rung)
     bell.set(0.1)
+    loop.now_s = 100.1
     loop.timers[0]._run()
-    bell.set(0.7)
-    assert loop.timers[1].when() == 100.7
+    bell.set(0.4)
+    assert loop.timers[1].when() == 100.5
+
+
+async def test_round_timer_postpones_call_that_comes_early() -> None:
+    loop, rung = FakeLoop(), []
+    bell = alarm(loop, rung)
+    bell.set(0.25)
+    bell.set(0.5)
+    for loop.now_s in (100.25, 100.5):
+        loop.timers[-1]._run()
+    assert rung == [100.5]
 
 
 async def test_round_timer_does_not_fire_after_cancel() -> None:

@@ -40,7 +40,14 @@ from raftq_cluster.backends.raft.log_entries import (
     Members,
     proposals_command,
 )
-from raftq_cluster.backends.raft.messages import AppendAck, Message, decode, encode
+from raftq_cluster.backends.raft.messages import (
+    AppendAck,
+    AppliedHash,
+    CommitOffer,
+    Message,
+    decode,
+    encode,
+)
 from raftq_cluster.backends.raft.proposals.applier import Appended, Applier, ApplyError
 from raftq_cluster.backends.raft.proposals.forwarding import ProposalForwarding
 from raftq_cluster.backends.raft.proposals.proposals import Proposal
@@ -347,10 +354,18 @@ class Engine:
         if handler is None:
             return
         self._guard(handler, peer, message)
-        # Every message needs a round except an AppendAck, for which ``Consensus`` decides itself. During a leadership
-        # transfer each AppendAck needs one too, because it may show that the next leader has caught up.
-        if kind is not AppendAck or self.transfer.transferee:
+        if self._needs_round_for(kind):
             self.consensus.needs_round = True
+
+    def _needs_round_for(self, kind: type[Message]) -> bool:
+        """Return whether a message may have left work for a round. A handler that sends has scheduled one itself."""
+        if kind is AppendAck:
+            # ``Consensus`` decides, except in a leadership transfer: the next leader may have caught up.
+            return bool(self.transfer.transferee)
+        if kind is CommitOffer:
+            # An offer commits only entries that are on disk, and the end of each sync starts a round.
+            return self.raft.commit_index < self._disk.durable_index
+        return kind is not AppliedHash
 
     def on_received(self) -> None:
         """Schedule a round if the frames just received require one."""
@@ -388,7 +403,11 @@ class Engine:
         """Schedule a round, unless a round is already scheduled, or is running and has not sent its messages yet."""
         if not self._will_send_soon and not self._stop_reason:
             self._will_send_soon = True
-            self._loop.call_soon(self._guard, self._round)
+            self._loop.call_soon(self._on_woken)
+
+    def _on_woken(self) -> None:
+        if self._will_send_soon:  # otherwise a sync or a timer has started a round meanwhile
+            self._guard(self._round)
 
     def _on_synced(self, error: Exception | None) -> None:
         self._is_syncing = False
@@ -472,7 +491,8 @@ class Engine:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
         self.consensus.reads.release(self.raft.last_applied)
-        self._forwarding.expire(self.allowance_s, self._outage)
+        if not self._forwarding.is_idle:
+            self._forwarding.expire(self.allowance_s, self._outage)
         self._check_drained()
         self._set_timer()
 

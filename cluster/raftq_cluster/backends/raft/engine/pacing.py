@@ -46,18 +46,20 @@ class RoundTimer:
     """A timer that calls ``callback``, and is cheap enough to be set thousands of times a second.
 
     The event loop's ``call_at`` and ``cancel`` are expensive. So ``set`` keeps a pending call unless it would be more
-    than ``STEP_S`` late. The timer can therefore fire early, and the caller must then set it again.
+    than ``STEP_S`` late. A call that comes early is postponed, but the callback can still be up to ``STEP_S`` early.
+    The caller must then set the timer again.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
         self._loop = loop
         self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
-        self._due_s = 0.0
+        self._due_s = 0.0  # of the pending call
+        self._wanted_s = 0.0  # what the latest ``set`` has asked for
 
     def set(self, delay_s: float) -> None:
         """Make sure that the timer fires within ``delay_s`` seconds, plus at most ``STEP_S``."""
-        due_s = self._loop.time() + delay_s
+        self._wanted_s = due_s = self._loop.time() + delay_s
         if self._timer is not None:
             if self._due_s <= due_s + STEP_S:
                 return  # the pending call is early enough
@@ -72,7 +74,10 @@ class RoundTimer:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._callback()
+        if (left_s := self._wanted_s - self._loop.time()) > STEP_S:
+            self.set(left_s)
+        else:
+            self._callback()
 
 
 class GroupCommit:
@@ -240,6 +245,7 @@ class Pipeline:
     def begin_entry(self, in_flight: int) -> bool:
         """Record that an entry is being appended. Return whether proposals were blocked for over ``STALL_S``."""
         self._appended_s = now_s = self._monotonic()
+        self._timer.cancel()
         has_stalled = self._has_stalled or now_s - self._blocked_since_s > STALL_S
         if not in_flight:
             self._advanced_s = now_s

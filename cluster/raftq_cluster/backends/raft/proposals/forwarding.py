@@ -202,7 +202,7 @@ class ProposalForwarding:
         """
         now_s = self._monotonic()
         local = self._local_proposals
-        if self.is_idle or now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:
+        if now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:
             return
         self._last_expiry_check_s = now_s
         index = self._applier.index
