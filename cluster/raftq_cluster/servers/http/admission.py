@@ -21,6 +21,7 @@ Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, 
 
 import asyncio
 import re
+from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
@@ -40,6 +41,7 @@ SCHEME: Final = "Bearer"
 _LOOPBACK_HOST: Final = re.compile(
     r"(?:|(?:[\w-]+\.)*localhost|127(?:\.\d+){3}|\[::1\])(?::\d+)?", re.IGNORECASE
 )
+_is_loopback: Final = lru_cache(maxsize=8)(_LOOPBACK_HOST.fullmatch)
 # A node without tokens refuses requests whose ``Sec-Fetch-Site`` header has one of these values. "same-site" is
 # included because browsers send that value for a page that comes from another port of this machine.
 _OTHER_SITES: Final = ("cross-site", "same-site")
@@ -155,7 +157,7 @@ def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
     """
     headers = request.headers
     host = headers.get("Host", "")
-    if not any_host and not _LOOPBACK_HOST.fullmatch(host):
+    if not any_host and not _is_loopback(host):
         raise Refusal(
             "forbidden",
             f"this node has no tokens, and answers only to localhost, 127.0.0.1 and [::1], not to {host[:100]!r};"

@@ -174,6 +174,11 @@ class Connection(web.RequestHandler):
         if self.state == BUSY:
             self._fail_body_if_malformed()
 
+    def resume_reading(self, resume_parser: bool = True) -> None:
+        """Resume only if paused. aiohttp calls this twice for each body, and would run its parser on no bytes."""
+        if self._reading_paused:
+            super().resume_reading(resume_parser)
+
     def _switch_to_http2(self, data: bytes, http2: Callable[[], asyncio.Protocol]) -> None:
         """Hand the connection over to the HTTP/2 protocol, together with the bytes already received."""
         transport, self.transport = self.transport, None
