@@ -6,7 +6,9 @@ a client that sends no token gets an object that refuses every request (:class:`
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from raftq.wire.tokens import ALL_PERMISSIONS, TokenReply
 from raftq_cluster.auth import sign_in
@@ -34,7 +36,7 @@ _MISSING_DETAIL: Final = "this node requires a token, and none was given"
 _UNKNOWN_DETAIL: Final = "this token is not known"
 
 
-class TokenSession(NamedTuple):
+class TokenSession(Struct, frozen=True):
     """A view of the service that is limited to one token's permissions.
 
     The session is valid until ``Authenticator.generation`` changes.

@@ -15,7 +15,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
@@ -37,7 +39,7 @@ SNAPSHOT_DIRECTORY: Final = "snapshots"
 VALUE_DIRECTORY: Final = "values"
 
 
-class SyncPlan(NamedTuple):
+class SyncPlan(Struct, frozen=True):
     """The files and directories to sync, in order. Afterwards all writes up to ``number`` are durable."""
 
     number: int
