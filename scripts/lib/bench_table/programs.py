@@ -115,6 +115,7 @@ PROGRAMS = (
         is_portable=True,
     ),
     Program("backlog-tools", "backlog_tools.py", is_long=True, takes_scale=True, is_portable=True),
+    Program("queues", "many_queues.py", is_long=True, takes_scale=True, is_portable=True),
     Program("resize", "resize.py", is_long=True, takes_scale=True, is_portable=True),
     Program("export-import", "export_import.py", is_long=True),
     Program("memory", "task_memory.py", is_long=True),
