@@ -19,7 +19,7 @@ from raftq_cluster.core.snapshots.prefix_copy import (
     UnsettledError,
     prefix_records,
 )
-from raftq_cluster.core.snapshots.snapshot import DOC, KEY, LOGS, READY, UNSORTED, WAITING, Record
+from raftq_cluster.core.snapshots.snapshot import DOC, KEY, LOGS, TASK_KINDS, Record
 
 _BULK_CHANGE: Final = "a bulk change of tasks or queues is in progress"
 
@@ -69,12 +69,10 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     counts = Counter[int]()  # by the kind of the record
     # One record at a time, because a single value can have megabytes, and the caller may want to pause after it.
     with closing(machine.snapshot(chunk_records=1)) as snapshot:
-        for chunk in snapshot:
-            # ``UNSORTED`` tasks are ready, but not yet sorted after a change of their queue's order. Export them as
-            # ``READY``, because the importing store sorts every task anyway.
-            records = [(READY, *row[1:]) if row[0] == UNSORTED else row for row in chunk]
+        for records in snapshot:
             counts.update([record[0] for record in records])
             yield records
-    exported = _Counts(counts[READY] + counts[WAITING], counts[LOGS], counts[DOC], counts[KEY])
+    tasks = sum([counts[kind] for kind in TASK_KINDS])
+    exported = _Counts(tasks, counts[LOGS], counts[DOC], counts[KEY])
     if exported != expected:
         raise BackendError("unavailable", f"the export is incomplete: {exported} of {expected}")

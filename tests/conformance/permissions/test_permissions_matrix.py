@@ -220,10 +220,10 @@ def placed(request: Any, place: str) -> Any:
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
-    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}, "headers": {"order": "7"}}
+    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
-        ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
+        ("modify", {"inserts": [{"queue": "Q", "id": "H", "headers": {"order": "7"}}]}),
         ("claim", {"queues": ["Q"], "claimant": "me", "lease_ms": 60_000}),
         ("modify", {"inserts": [workflow, {"queue": "Q", "id": failed["id"]}]}),
         ("modify", {"changes": [{**failed, "queue": "Q/err", "err": "E: x"}]}),

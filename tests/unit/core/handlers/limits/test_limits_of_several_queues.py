@@ -125,6 +125,14 @@ def test_queue_brings_and_takes_its_leases() -> None:
     assert table.ready == {A: 1}
 
 
+def test_limit_exists_while_a_member_has_tasks() -> None:
+    table = table_of(" ", max_running=1)
+    table.configure(table.machine.limits[LIMIT].turn.name)
+    (row,) = table.claim(table.machine.limits[LIMIT].members[0].name)
+    table.delete(row)
+    assert table.machine.limits == {}
+
+
 def test_queue_that_leaves_is_not_blocked() -> None:
     table = table_of("x", max_running_per_group=1)
     (row,) = table.claim(A, B)
