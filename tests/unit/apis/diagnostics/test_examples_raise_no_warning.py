@@ -13,8 +13,11 @@ from raftq.testing import InMemoryApp
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[4] / "docs/examples"
-# The word count is not a service, and dead-letters a task on purpose.
-NAMES = sorted({path.stem for path in EXAMPLES.glob("[a-z]*")} - {"word_count"})
+# These are parts of a program, except for the word count, which is not a service and dead-letters a task on purpose.
+NO_SERVICES = {"django-tenants", "offboard", "reports", "word_count"}
+NAMES = sorted(
+    {it.stem for it in EXAMPLES.glob("[a-z]*") if it.suffix in ("", ".py")} - NO_SERVICES
+)
 START = datetime(2030, 1, 1, 2, 45, tzinfo=UTC)  # the nightly schedules run at 03:00
 MINUTES_BETWEEN_REQUESTS = 15  # longer than any check waits before it warns
 
