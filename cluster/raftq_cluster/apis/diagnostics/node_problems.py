@@ -115,8 +115,8 @@ def _warning_problems(view: Status) -> Iterator[Problem]:
     for member in sorted(view.members, key=lambda member: member.id):
         if member.role != "lost":
             for warning in view.warnings if member.id == view.node else member.warnings:
-                # Skip the warning about an outage, which is reported as a separate problem.
-                if warning != member.outage:
+                # Skip the warning about an outage that is reported as a separate problem.
+                if warning != member.outage or member not in _with_own_outage(view):
                     nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
         is_damage = DAMAGE_WARNING.match(warning)
@@ -198,15 +198,19 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
             )
 
 
+def _with_own_outage(view: Status) -> list[MemberStatus]:
+    """Return the members that cannot serve. If the leader is one, return only it, as the others follow from that."""
+    members = [member for member in view.members if member.outage]
+    return [member for member in members if member.id == view.leader] or members
+
+
 def _outage_problems(view: Status, explained: Collection[str]) -> Iterator[Problem]:
     """Report the nodes that cannot serve.
 
     Skip a node if the cause is reported as another problem. That is the case if the cluster has no leader, if the
     node's disk is stalled, or if the node's id is in ``explained``.
     """
-    members = [member for member in view.members if member.outage]
-    # If the leader cannot serve, report only the leader, because the followers' outages follow from that.
-    for member in [other for other in members if other.id == view.leader] or members:
+    for member in _with_own_outage(view):
         if view.leader and member.id not in explained and not member.disk_stalled:
             entries = "entry" if member.lag == 1 else "entries"
             lag = f"It is {member.lag:,} log {entries} behind. " if member.lag else ""
