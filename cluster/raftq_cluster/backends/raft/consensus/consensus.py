@@ -307,10 +307,10 @@ class Consensus:
 
     def _due_offers(self) -> list[str]:
         """Return the followers whose clients wait, and that could commit more if they were offered the durable log."""
-        index = self._log.durable_index
-        if index <= self.raft.commit_index:
+        commit, index = self.raft.commit_index, self._log.durable_index
+        if index <= commit:
             return []
-        return self.replication.waiting_below(self.offers.partners(), index)
+        return self.replication.waiting_below(self.offers.partners(), commit, index)
 
     def confirm_reads(self) -> None:
         """Confirm each waiting read if a majority of the voters has acknowledged its ReadIndex round."""

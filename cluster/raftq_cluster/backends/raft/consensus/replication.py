@@ -217,17 +217,17 @@ class Replication:
         if progress is not None:
             progress.awaited = max(progress.awaited, index)
 
-    def waiting_below(self, peers: Iterable[str], index: int) -> list[str]:
-        """Return those of ``peers`` whose clients wait for a commit, and that have not been offered ``index``.
+    def waiting_below(self, peers: Iterable[str], commit: int, index: int) -> list[str]:
+        """Return those of ``peers`` whose clients wait for an uncommitted entry, and that were not offered ``index``.
 
-        Leave out a peer that needs a snapshot. It could not use an offer, for which all reads would have to wait.
+        Leave out a peer that is not accepting entries. It could not use an offer, for which all reads would wait.
         """
         return [
             peer
             for peer in peers
-            if (progress := self._peers[peer]).is_waiting
+            if (progress := self._peers[peer]).awaited > max(commit, progress.offered)
             and progress.offered < index
-            and progress.next > self._log.memory.base_index
+            and progress.state == REPLICATE
         ]
 
     def send_offer(self, peer: str, offer: CommitOffer) -> None:

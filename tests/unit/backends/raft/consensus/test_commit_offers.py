@@ -9,6 +9,7 @@ from tests.support.virtual.raft_subject import append, members, noops
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.log_entries import config_command, format_command
 from raftq_cluster.backends.raft.messages import (
+    AppendAck,
     AppendEntries,
     AppendReject,
     CommitOffer,
@@ -119,17 +120,28 @@ async def test_leader_offers_only_to_voter_with_which_it_is_a_majority(
     assert n1.sent("n3", CommitOffer) == []  # it has no client that waits
 
 
-async def test_offer_replaces_the_commit_notice_and_is_repeated_after_a_reconnect(subject):
+async def test_offer_replaces_the_commit_notice(subject):
+    n1 = subject()
+    await n1.serve()
+    await forward(n1, "n2")
+    assert len(n1.sent("n2", CommitOffer)) == 1
+    appends = n1.sent("n2", AppendEntries)
+    await n1.acknowledge("n3")
+    assert n1.sent("n2", AppendEntries) == appends
+
+
+async def test_follower_that_may_have_lost_its_offer_gets_the_commit_notice(subject):
     n1 = subject()
     await n1.serve()
     await forward(n1, "n2")
     n1.group.cut("n1", "n2")
     n1.group.connect("n1", "n2")
     await n1.group.settle()
-    assert len(n1.sent("n2", CommitOffer)) == 1
-    appends = n1.sent("n2", AppendEntries)
-    await n1.acknowledge("n3")
-    assert n1.sent("n2", AppendEntries) == appends
+    assert n1.sent("n2", CommitOffer) == []  # it may not be accepting entries
+    probe = n1.sent("n2", AppendEntries)[-1]
+    last = n1.node.disk.memory.last_index
+    await n1.give("n2", AppendAck(n1.raft.term, probe.epoch, 0, last))
+    assert probe.commit < n1.sent("n2", AppendEntries)[-1].commit == last
 
 
 async def test_leader_offers_each_index_once_and_only_while_clients_wait(subject):
@@ -202,6 +214,7 @@ async def test_leader_that_is_no_voter_has_no_partner(subject):
 async def test_read_waits_for_offered_entry(subject):
     n1 = subject()
     await n1.serve()
+    await n1.acknowledge("n3")
     await forward(n1, "n2")  # from now on, n2 may have responded to its client
     (offer,) = n1.sent("n2", CommitOffer)
     read = n1.engine.confirm()
@@ -212,6 +225,17 @@ async def test_read_waits_for_offered_entry(subject):
     assert not read.done()
     await n1.acknowledge("n2")
     assert read.done()
+
+
+async def test_read_of_committed_entries_causes_no_offer(subject):
+    n1 = subject()
+    await n1.lead()
+    await n1.acknowledge("n3")
+    await n1.submit(put("a"))
+    await n1.acknowledge("n2", index=0)
+    await n1.give("n2", ReadIndexInTerm(1, n1.raft.term))
+    assert n1.sent("n2", ReadIndexReply) == [ReadIndexReply(1, n1.raft.commit_index)]
+    assert n1.sent("n2", CommitOffer) == []
 
 
 async def test_sole_voter_reads_no_state_older_than_its_offer(subject):
