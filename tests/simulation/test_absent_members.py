@@ -147,7 +147,9 @@ def test_log_for_a_dead_member_is_dropped_at_twice_the_size_of_the_state(run: Ru
         pass_through(run, BACKLOG_BYTES // 4)
         sizes.append(log_bytes(run.leader()))
     assert BACKLOG_BYTES < max(sizes) < 3 * BACKLOG_BYTES
-    assert sizes[-1] < BACKLOG_BYTES // 4
+    # From then on, the log grows only from one snapshot to the next.
+    assert min(sizes[-3:]) < BACKLOG_BYTES // 4
+    assert max(sizes[-3:]) < BACKLOG_BYTES // 2
 
 
 def test_log_for_a_dead_member_is_limited_by_the_memory_for_tasks(
