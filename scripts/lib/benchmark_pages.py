@@ -1,7 +1,8 @@
 """Write the README's speed table, and the tables and the chart of the manual, from ``docs/benchmarks.json``.
 
-That file has the medians of one run, by ``"quantity: system"``, and names its interpreter. The text around the tables
-is written by hand, except for the line about the interpreter.
+That file has the medians of one run, by ``"quantity: system"``, and names its interpreter. The comparison with NATS is
+a run of its own, in ``docs/benchmarks-nats.json``. The text around the tables is written by hand, except for the lines
+about the interpreter and the machine.
 """
 
 import json
@@ -25,15 +26,20 @@ class Workload(NamedTuple):
 DEFAULTS: Final = Workload("1 KB, defaults", "jobs of 1 KB, default settings")
 PREFETCH: Final = Workload("3 nodes, 8 workers that hold 32", "8 workers, prefetch 32")
 POSTGRES: Final = Workload("PostgreSQL", "tasks of 64 bytes, 32 producers")
-# The labels of the figures that have no other system to compare with.
-FIVE_NODES: Final = "http, 35 connections, batches of 1, 5 nodes"
-OVER_HTTP: Final = {
-    "http, 33 connections, batches of 1, 3 nodes": "tasks of 64 bytes; three nodes over HTTP, 33 connections",
-    FIVE_NODES: "tasks of 64 bytes; five nodes over HTTP, 35 connections",
-}
+THREE_NODES: Final = Workload("3 nodes, cycles over HTTP", "three nodes, HTTP")
+FIVE_NODES: Final = Workload("5 nodes, cycles over HTTP", "five nodes, HTTP")
 
 # For each heading in the manual, the compared systems and the workloads. Each measured pair becomes a table row.
 SECTIONS: Final = {
+    "NATS JetStream on three and five nodes": (
+        ("NATS",),
+        (
+            THREE_NODES,
+            FIVE_NODES,
+            Workload("3 nodes, cycles over text", "three nodes, text protocol"),
+            Workload("5 nodes, cycles over text", "five nodes, text protocol"),
+        ),
+    ),
     "RabbitMQ on three nodes": (
         ("RabbitMQ",),
         (
@@ -86,6 +92,8 @@ SECTIONS: Final = {
     ),
 }  # fmt: skip
 README_ROWS: Final = (
+    ("NATS", THREE_NODES._replace(label="tasks of 64 bytes; three nodes over HTTP, 33 connections")),
+    ("NATS", FIVE_NODES._replace(label="the same on five nodes, which share the two cores; 35 connections")),
     ("RabbitMQ", PREFETCH._replace(label="tasks of 64 bytes; three nodes over the text protocol, prefetch 32")),
     ("PgQueuer", POSTGRES._replace(label="tasks on PostgreSQL; 32 producers; raftq has one node and a minimal client")),
     ("Celery", DEFAULTS._replace(label="jobs of 1 KB, results kept, defaults: raftq has 1 slot, Celery 2 processes")),
@@ -138,7 +146,7 @@ def _row(medians: Mapping[str, float], system: str, workload: Workload) -> Row |
 def _rows(medians: Mapping[str, float], pairs: Sequence[tuple[str, Workload]]) -> list[Row]:
     rows = [row for pair in pairs if (row := _row(medians, *pair))]
     if missing := {system for system, _ in pairs} - {row.system.split()[0] for row in rows}:
-        raise SystemExit(f"docs/benchmarks.json has no figures of {', '.join(sorted(missing))}")
+        raise SystemExit(f"docs/benchmarks*.json have no figures of {', '.join(sorted(missing))}")
     return rows
 
 
@@ -152,11 +160,11 @@ def _with_table(page: str, heading: str, rows: Sequence[Sequence[str]]) -> str:
     return page
 
 
-def _with_interpreter(page: str, python: str) -> str:
-    """Replace the rest of the line that names the interpreter."""
-    page, count = re.subn(r"(?<=\n\*\*Interpreter:\*\* ).*", f"{python}.", page)
+def _with_line(page: str, label: str, text: str) -> str:
+    """Replace the rest of the line that begins with a label in bold."""
+    page, count = re.subn(rf"(?<=\n\*\*{label}:\*\* ).*", lambda _: f"{text}.", page)
     if count != 1:
-        raise SystemExit("there is no line that begins with **Interpreter:**")
+        raise SystemExit(f"there is no line that begins with **{label}:**")
     return page
 
 
@@ -195,25 +203,25 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
 def pages() -> dict[str, str]:
     """Return the new text of each file, by its path in the repository."""
     run = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
-    medians = run["medians"]
+    nats_run = json.loads((ROOT / "docs/benchmarks-nats.json").read_text("utf-8"))
+    medians = run["medians"] | nats_run["medians"]
     sections = {
         heading: _rows(
             medians, [(system, workload) for system in systems for workload in workloads]
         )
         for heading, (systems, workloads) in SECTIONS.items()
     }
-    manual = _with_interpreter((ROOT / "docs/benchmarks.md").read_text("utf-8"), run["python"])
+    manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
+    manual = _with_line(manual, "Interpreter", run["python"])
+    manual = _with_line(manual, "Machine", f"{nats_run['machine']}; {nats_run['python']}")
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
-    over_http = {key: [label, f"{_rounded(medians[key])}/s"] for key, label in OVER_HTTP.items()}
-    manual = _with_table(manual, "Three and five nodes over HTTP", list(over_http.values()))
     # Look up each pair separately, so that a missing figure raises an error instead of silently dropping its row.
     chosen = [row for pair in README_ROWS for row in _rows(medians, [pair])]
     worst = min((row for rows in sections.values() for row in rows), key=Row.ratio)
     label = f"raftq's worst result: {worst.workload.label}"
     chosen.append(worst._replace(workload=worst.workload._replace(label=label)))
     brief = [row.cells()[:2] + row.cells()[3:] for row in chosen]
-    brief.insert(1, ["(none)", *over_http[FIVE_NODES]])  # after the row for three nodes
     readme = _with_table((ROOT / "README.md").read_text("utf-8"), "Throughput and latency", brief)
     chart = "\n".join(_chart(sections))
     return {"README.md": readme, "docs/benchmarks.md": manual, "docs/images/benchmarks.svg": chart}
