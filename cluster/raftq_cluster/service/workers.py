@@ -75,7 +75,7 @@ class _Worker:
         self.ended_ms = 0  # 0 if it has not ended
 
     def has_free_slots(self, now_ms: int) -> bool:
-        """Judge by the worker's latest claim whether it has slots to spare."""
+        """Infer from the worker's latest claim whether it has slots to spare."""
         wait = next((wait for wait in self.waits if not wait.is_busy), None)
         if wait is None:
             return False

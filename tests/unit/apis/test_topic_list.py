@@ -45,7 +45,7 @@ async def test_subscribe_refuses_more_than_the_limit(node, monkeypatch, limit):
         await node.subscribe(POINTS)
 
 
-async def test_subscribe_without_code_takes_over_for_good(node):
+async def test_subscribe_without_code_takes_over_permanently(node):
     for in_code in (True, False, True):
         await node.subscribe(MAIL, in_code=in_code)
     assert [it.in_code for it in (await node.ask("subscriptions")).subscriptions] == [False]

@@ -3,7 +3,7 @@
 The answer is the reason why the ready tasks wait (``waiting_reasons``), with one addition. A rate limit holds tasks
 back only between two tokens, so it also counts as the cause while most of it is achieved.
 
-Whoever may read a limit sees its totals. Only the members that the client may read are named.
+A client that may read a limit sees its totals. Only the members that it may read are named.
 """
 
 from collections import defaultdict
