@@ -78,7 +78,7 @@ async def test_topics_count_messages_without_subscriber(site):
         assert (topic.name, topic.subscribers, topic.backlog) == (PAID, [], 0)
 
 
-async def test_relay_copies_only_committed_sql_inserts():
+async def test_relay_on_postgres_copies_only_committed_sql_inserts():
     async with (
         fresh_schema(shared_server()) as database,
         started(postgres_backend(database)) as service,

@@ -3,6 +3,7 @@
 import pytest
 from tests.support.state_machine.task_table import START_MS, TaskTable
 
+from raftq.wire.jobs import ActionRequest
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.service.protocol.responses import task_document
@@ -16,9 +17,14 @@ CASES = {
     "key_prefix": ("order-", {"keyed"}),
     "since": (START_MS + 1, {"new", "failed", "custom", "done"}),
 }
+LISTING_ONLY = ("text", "header")
 
 
-@pytest.mark.parametrize("field", [name for name in TaskFilter._fields if name != "text"])
+def test_actions_cannot_name_the_fields_that_has_fields_ignores() -> None:
+    assert not set(LISTING_ONLY) & set(ActionRequest.__struct_fields__)
+
+
+@pytest.mark.parametrize("field", [name for name in TaskFilter._fields if name not in LISTING_ONLY])
 def test_has_fields_agrees_with_may_select(field: str) -> None:
     table = TaskTable()
     table.insert("/a", "grouped", group="acme")
