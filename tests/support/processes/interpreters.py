@@ -4,6 +4,7 @@ The candidates are the running interpreter, ``python3.N`` on PATH, pyenv's versi
 ``RAFTQ_TEST_PYTHONS`` (separated as in PATH). Callers must not expect them to have any third-party package.
 """
 
+import glob
 import os
 import shutil
 import subprocess
@@ -52,7 +53,9 @@ def _candidates() -> Iterator[Path]:
         if on_path is not None:
             yield Path(on_path)
     pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
-    yield from sorted(pyenv.glob("versions/3.*/bin/python"))
+    # Unlike Path.glob, this skips a folder that the user may not read.
+    versions = glob.glob("versions/3.*/bin/python", root_dir=pyenv)  # noqa: PTH207
+    yield from sorted(pyenv / version for version in versions)
 
 
 def _probe(candidate: Path) -> Interpreter | None:
