@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 import pytest
+from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import joined_shards, moved
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
@@ -10,7 +11,8 @@ from tests.support.state_machine.task_table import configure
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.apis.diagnostics.problems import urgency
 from raftq_cluster.core import queries
-from raftq_cluster.core.outcomes import Modified, Posted
+from raftq_cluster.core.outcomes import Done, Modified, Posted, Refused
+from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.wire import pack_outcome
@@ -36,6 +38,21 @@ async def test_import_refuses_export_of_newer_log_format_before_replacing_anythi
             await older.import_state(newer.export(), replaces=True)
         assert raised.value.code == "import_refused"
         assert (await newer.import_state(older.export())).counts.settings == 1
+
+
+@pytest.mark.parametrize("own_format", [FIRST, NEWEST])
+async def test_submit_forwards_no_new_feature_to_earlier_version(own_format):
+    """An earlier version cannot decode it, and would close the connection that all clients share."""
+    async with joined_shards(mail="mail") as shards:
+        shards.own("main").shared.backend._machine.rules = own_format
+        shards.max_log_format = FIRST
+        shards.nodes["mail"].server.stop()  # the link connects again
+        await until(shards.nodes["main"].router.warnings)
+        await shards.until_joined()
+        operations = [configure("/mail/limit", shared=True), configure("/mail", order="fifo")]
+        _, (new, old) = await shards["main"].run(operations)
+        assert (type(new), type(old)) == (Refused, Done)
+        assert "off until you run 'raftq cluster upgrade'" in new.detail
 
 
 async def test_read_ignores_fields_that_only_other_shard_knows(monkeypatch):

@@ -46,7 +46,8 @@ async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
     for node in (one, other):
         node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     caller = Echo(says=b"a request")
-    await one.network.connect_to_shard(other.network.address, caller)
+    other.owner.me = other.owner.me._replace(max_log_format=7)
+    assert await one.network.connect_to_shard(other.network.address, caller) == 7
     assert await caller.heard == b"a request"
     caller.transport.abort()
     for node in (one, other):
