@@ -45,20 +45,22 @@ def followed(state: State, operation: op.Modify) -> op.Modify:
     """Return the modification with the ids of the latest replacements in each ``after``."""
     if not state.keys.bytes_by_token.get(OWNER):
         return operation
-    inserts = [_relinked(state, insert, insert.optional) for insert in operation.inserts]
+    new_ids = {insert.id for insert in operation.inserts}
+    inserts = [_relinked(state, insert, insert.optional, new_ids) for insert in operation.inserts]
     changes = [
-        _relinked(state, change, task.shared.optional) if (task := state.tasks.get(change.id)) else change
+        _relinked(state, change, task.shared.optional, new_ids) if (task := state.tasks.get(change.id)) else change
         for change in operation.changes
     ]  # fmt: skip
     return operation._replace(inserts=inserts, changes=changes)
 
 
-def _relinked(state: State, part: Any, optional: Any) -> Any:
+def _relinked(state: State, part: Any, optional: Any, new_ids: set[str]) -> Any:
     """Return an insert or a change that waits for replacements, unless its task needs its dependencies' results."""
     options = part.options_or_default
     if not options.after or after_needs_of(optional) == NEEDS_RESULT:
         return part
-    after = tuple([_latest_of(state, id_) for id_ in options.after])
+    # An insert of the same modification can reuse the id of a replaced task.
+    after = tuple([id_ if id_ in new_ids else _latest_of(state, id_) for id_ in options.after])
     return part._replace(options=options._replace(after=after))
 
 

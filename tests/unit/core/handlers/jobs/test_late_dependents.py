@@ -72,6 +72,14 @@ def test_after_waits_for_new_task_that_reuses_replaced_id() -> None:
     assert awaited(table, "a") == "a"
 
 
+def test_after_waits_for_insert_of_same_request_that_reuses_replaced_id() -> None:
+    table = TaskTable()
+    load(table, "a", "b")
+    dependent = op.Insert("/publish", "dependent", options=op.InsertOptions(after=("a",)))
+    table.do(modify(inserts=[op.Insert("/other", "a"), dependent]))
+    assert table.task("dependent").after == "a"
+
+
 def test_after_follows_running_task_until_it_has_finished() -> None:
     table = TaskTable()
     load(table, "a")
