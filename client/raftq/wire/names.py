@@ -85,7 +85,7 @@ def is_for_schedules(queue: str) -> bool:
 
 
 def is_topic(queue: str) -> bool:
-    """Return whether nodes copy the tasks of a queue to subscribers. No rule of the state machine depends on it."""
+    """Return whether nodes copy the tasks of a queue to subscribers. Prefix moves in log format 2 depend on it."""
     return queue.rpartition("/")[0].endswith(f"/{TOPICS}") and role_of(queue) == "work"
 
 
