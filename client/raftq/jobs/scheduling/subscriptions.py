@@ -3,17 +3,25 @@
 A subscription that an operator or a program has made is left alone. So is that of a function that no longer exists.
 """
 
+import logging
 from collections.abc import Collection
 from contextlib import suppress
+from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import PermissionDenied, ProtocolError
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.wire.subscriptions import Subscription
 
+_log: Final = logging.getLogger("raftq.worker")
 
-async def declare_subscriptions(client: AsyncClient, functions: Collection[JobDefinition]) -> None:
+
+async def declare_subscriptions(
+    client: AsyncClient, functions: Collection[JobDefinition], maybe_outdated: Collection[str] = ()
+) -> None:
     """Make the subscriptions of these functions match their code.
+
+    The queues in ``maybe_outdated`` lose no subscription, because newer code that needs it would miss messages.
 
     Raises:
         PermissionDenied: the token may not subscribe a function.
@@ -30,5 +38,12 @@ async def declare_subscriptions(client: AsyncClient, functions: Collection[JobDe
             if (topic, queue) not in stored:
                 await client.subscriptions.add(topic, queue, in_code=True)
     for (topic, queue), subscription in stored.items():
-        if subscription.in_code and topic not in wanted[queue]:
+        if not subscription.in_code or topic in wanted[queue]:
+            continue
+        if queue in maybe_outdated:
+            _log.warning(
+                "%s has a subscription that this code lacks. If no code needs it: raftq topics unsubscribe %s %s",
+                queue, topic, queue,
+            )  # fmt: skip
+        else:
             await client.subscriptions.delete(topic, queue)

@@ -188,6 +188,14 @@ async def test_only_current_code_changes_subscriptions(client):
     assert await topics(client) == []
 
 
+async def test_worker_without_access_to_records_ends_no_subscription(client, cluster, caplog):
+    cluster.refusals["docs"] = PermissionDenied("no")
+    await start(client, code(on=PAID))
+    await start(client, code())  # it may be the older code
+    assert await topics(client) == [PAID]
+    assert f"raftq topics unsubscribe {PAID} {REFUND}" in caplog.text
+
+
 async def test_code_keeps_subscription_of_operator(client):
     await client.subscriptions.add(PAID, REFUND)
     await start(client, code(on=PAID))
