@@ -3,9 +3,9 @@
 A caller inserts a task with a key, and then a dependent. If another caller replaces the task in between, its id is
 missing, which counts as finished. So the dependent would run although neither task has.
 
-The records are in the idempotency table, and expire with its keys. Tasks that have replaced each other form a *chain*,
-which is named after its first task. Each later task has a record with that name, and the chain has a record with its
-latest task. So a lookup takes two steps, however long the chain is.
+The records are in the idempotency table, and expire with its keys. Tasks that have replaced each other form a *chain*.
+Each task has a record with the chain's name, and the chain has a record with its latest task. So a lookup takes two
+steps, however long the chain is.
 """
 
 from typing import Any, Final
@@ -32,8 +32,10 @@ def remember(state: State, old: Task, new: Task) -> None:
         return
     if state.keys.bytes_by_token.get(OWNER, 0) >= MAX_RECORDS_BYTES:
         return
-    chain = _chain_of(state, old.id)
-    records = {_CHAIN_OF + task.id: chain for task in (old, new) if task.id != chain}
+    chain = _stored_id(state, _CHAIN_OF + old.id)
+    if _stored_id(state, _LATEST_OF + chain) != old.id:
+        chain = f"{state.index}-{old.id}"  # the id alone is no name, because a client can reuse it
+    records = {_CHAIN_OF + task.id: chain for task in (old, new)}
     for key, id_ in (*records.items(), (_LATEST_OF + chain, new.id)):
         # With the queue in its row, a record moves to another shard together with the tasks.
         outcome = Modified(posted=(Posted(id_, True, new.queue.name),))
@@ -70,11 +72,7 @@ def _latest_of(state: State, id_: str) -> str:
         has_succeeded = task.has_ended() and not task.is_cancelled()
         if has_succeeded or not OptionalFields(*task.shared.optional).replaced:
             return id_
-    return _stored_id(state, _LATEST_OF + _chain_of(state, id_)) or id_
-
-
-def _chain_of(state: State, id_: str) -> str:
-    return _stored_id(state, _CHAIN_OF + id_) or id_
+    return _stored_id(state, _LATEST_OF + _stored_id(state, _CHAIN_OF + id_)) or id_
 
 
 def _stored_id(state: State, key: str) -> str:

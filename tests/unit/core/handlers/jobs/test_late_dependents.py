@@ -14,11 +14,11 @@ from raftq_cluster.core.rules import FIRST
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 
 
-def load(table: TaskTable, *ids: str) -> None:
+def load(table: TaskTable, *ids: str, key: str = "k") -> None:
     """Insert tasks with one key, each of which replaces the one before."""
     options = op.InsertOptions(key_rule=op.REPLACE)
     for id_ in ids:
-        table.insert("/load", id_, optional=with_fields((), key="k"), options=options)
+        table.insert("/load", id_, optional=with_fields((), key=key), options=options)
 
 
 def awaited(table: TaskTable, *after: str, **fields: Any) -> str:
@@ -78,6 +78,14 @@ def test_after_waits_for_insert_of_same_request_that_reuses_replaced_id() -> Non
     dependent = op.Insert("/publish", "dependent", options=op.InsertOptions(after=("a",)))
     table.do(modify(inserts=[op.Insert("/other", "a"), dependent]))
     assert table.task("dependent").after == "a"
+
+
+def test_after_keeps_replacements_of_reused_id_apart() -> None:
+    table = TaskTable()
+    load(table, "a", "b", "c")
+    load(table, "a", "x", key="other")
+    load(table, "d")
+    assert (awaited(table, "a"), awaited(table, "b")) == ("x", "d")
 
 
 def test_after_follows_running_task_until_it_has_finished() -> None:

@@ -200,6 +200,16 @@ def test_tasks_under_the_name_of_a_limit_are_charged_once() -> None:
     assert "tasks of its own" in table.do(configure(LIMIT)).detail
 
 
+def test_tasks_under_the_name_of_a_limit_obey_pause_and_bound_of_pattern() -> None:
+    table = table_of(max_running=9)
+    table.insert(LIMIT)
+    table.configure("*", paused=True, max_tasks=1)
+    assert not table.claim(LIMIT)
+    assert isinstance(table.do(modify(inserts=[op.Insert(LIMIT, "more")])), Refused)
+    table.configure("*")
+    assert len(table.claim(LIMIT, limit=9)) == 1
+
+
 @pytest.mark.parametrize(
     ("operation", "detail"),
     [
