@@ -39,6 +39,7 @@ RESULTS: Final[_Results] = {
     (shop.order, "signalled"): ["receipt signalled", "signalled", "ada"],
     (shop.order, "waiting"): ["receipt waiting", "waiting", "bob"],
     (shop.trial, "sleeping"): ["sleeping is declined", "same token: True"],
+    (shop.invoice, "hashed"): "total 110.00, 220.00 for two",
     (shop.shipment, "failed"): "parcel failed",
     (shop.shipment, "forked"): "parcel forked",
     (shop.labelling, "in-step"): "label in-step",
@@ -61,6 +62,7 @@ RUNS: Final = (
     *(f"mail {it}" for it in ("ada", "bob", "first", "second", "unkept", "sleeping welcome")),
     *(f"mail {it} {number}" for it in ("parent", "failed-parent") for number in (1, 2)),
     "refund receipt cancelling", "refund receipt unpaid", "summarize", "poll snoozed", "report custom",
+    "add_up", "print_total",
     "report daily", "report daily",  # one was triggered, and one is due
 )  # fmt: skip
 RUNS_OF_FORMAT_2: Final = (
@@ -171,7 +173,7 @@ def check_work_finishes(client: raftq.Client, earlier_runs: list[str]) -> None:
             shop.bulk.job("failed-parent"),
         ):
             job.requeue()
-        assert {it: it[0].job(it[1]).result() for it in RESULTS} == RESULTS
+        assert {it: it[0].job(it[1]).result(timeout=COMMAND_S) for it in RESULTS} == RESULTS
         until(lambda: not _unfinished(client), "all jobs have ended")
     assert sorted(earlier_runs + shop.RUNS) == sorted(runs)
     assert {shop.order.job(key).status().state for key in ("cancelling", "unpaid")} == {"cancelled"}

@@ -136,6 +136,7 @@ def run_workflows() -> None:
     shop.order.job("unpaid").cancel()
     reach("retrying", shop.order.job("unpaid"))
     reach("suspended", shop.trial.options(key="sleeping").enqueue("sleeping"))
+    reach("suspended", shop.invoice.options(key="hashed").enqueue(100))
     reach("failed", shop.shipment.options(key="failed").enqueue("failed", 1))
     reach("failed", shop.shipment.options(key="forked").enqueue("forked", 1))
     shop.labelling.options(key="in-step").enqueue("in-step")

@@ -6,6 +6,8 @@ existing workflow, unless the changelog tells users to make that change. The jou
 
 import logging
 import threading
+from dataclasses import dataclass
+from decimal import Decimal
 from typing import Final
 
 import raftq
@@ -16,6 +18,17 @@ RUNS: Final[list[str]] = []  # the calls that have succeeded in this process
 OUTAGE: Final = threading.Event()
 reserve = raftq.Signal("reserve", int, reply=int)
 _log: Final = logging.getLogger(__name__)
+
+
+@dataclass
+class Item:
+    name: str
+    price: Decimal
+
+
+def add_up(items: list[Item]) -> Decimal:
+    RUNS.append("add_up")
+    return sum((item.price for item in items), Decimal())
 
 
 def charge(order: str) -> str:
@@ -125,6 +138,20 @@ async def trial(flow: raftq.AsyncFlow, name: str) -> list[str]:
     await flow.enqueue(mail, f"{name} welcome")
     await flow.sleep("12h")
     return [caught, f"same token: {stored == token}"]
+
+
+@app.workflow(keep="30d")
+async def invoice(flow: raftq.AsyncFlow, count: int) -> str:
+    """Make calls whose inputs the journal has only as hashes: a long list of records, and a captured variable."""
+    total = await flow.step(add_up, [Item(f"item {n}", Decimal("1.10")) for n in range(count)])
+
+    def print_total() -> str:
+        RUNS.append("print_total")
+        return f"total {total}"
+
+    text = await flow.step(print_total)
+    await flow.sleep("12h")
+    return f"{text}, {total * 2} for two"
 
 
 @app.workflow(keep="30d")
