@@ -230,8 +230,8 @@ QUEUES: Final = TableLayout(
         Column("oldest_ready_at", "OLDEST WAIT", _oldest_ready_age, right=True, spare=True),
         _number_column("max_claims", "MAX CLAIMS", wide=True),
         Column("order", "ORDER", _field("order"), spare=True),
-        Column("uses", "USES", lambda queue, _now_ms: queue.uses or "", only_if_any=True),
         Column("paused", "STATE", _queue_state),
+        Column("uses", "USES", lambda queue, _now_ms: queue.uses or "", only_if_any=True),
     ),
     document=document_of,
 )

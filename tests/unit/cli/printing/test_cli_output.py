@@ -175,6 +175,13 @@ def test_queues_table_shows_no_age_without_ready_tasks():
     assert " 5s " in out[2]
 
 
+def test_queues_csv_keeps_the_column_positions_of_the_first_release():
+    out = invoke(RecordingClient(queues=[queue()]), "queues", "-o", "csv").out
+    assert out.startswith(
+        "name,tasks,ready,claimed,delayed,oldest_ready_at,max_claims,order,paused"
+    )
+
+
 def narrow(monkeypatch, client, *arguments):
     monkeypatch.setattr(output, "_available_width", lambda: 80)
     ran = invoke(client, *arguments, "-o", "table")
