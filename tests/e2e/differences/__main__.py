@@ -6,6 +6,7 @@ ends, and the next begins under a new prefix. So one difference does not cause m
 
 import argparse
 import json
+import re
 import sys
 import tempfile
 import time
@@ -29,6 +30,10 @@ _EPISODE_REQUESTS: Final = 40
 _ABSENT: Final = "(absent)"
 # Only the presence of these is compared, because they depend on the log index or on the real time.
 _VOLATILE: Final = ("body.index", "error.index", ".cursor", ".next", "-Index", ".Date", "-Length")
+# The old build's refusal of a feature that it lacks. Each is a kind of its own, so that it hides no other difference.
+_UNKNOWN: Final = re.compile(
+    r"(unknown field|Invalid enum value|no query parameter|no verb|nothing at) [^;]+"
+)
 
 
 def differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
@@ -109,9 +114,15 @@ class Comparison:
             build.set_step(self.sent.total(), self._now_ms)
         old, new = self._responses(send)
         self.succeeded[kind] += new["ok"]
+        before, after = (build.take_logged() for build in self.builds)
+        detail = old["body"].get("detail", "")
+        if (unknown := _UNKNOWN.search(detail)) and unknown[0] not in new["body"].get("detail", ""):
+            outcome = new["body"].get("code", "ok")
+            title = f"{kind}: the old build says {unknown[0]}, the new one {outcome}"
+            self._note(title, request, detail, new["body"])
+            return [old, new]
         for path, *values in differences(old, new):
             self._note(f"{kind}: response{path}", request, *values)
-        before, after = (build.take_logged() for build in self.builds)
         if before != after and old["ok"] == new["ok"]:
             key = " with a key" if "idempotency_key" in str(request) else ""
             title = f"{kind}{key}: logs {'more' if after[1] > before[1] else 'no more'} bytes"

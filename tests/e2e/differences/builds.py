@@ -20,6 +20,19 @@ START_MS: Final = 1_800_000_000_000
 _PROGRAM: Final = "tests.e2e.differences.repeatable_raftqd"
 
 
+def _parse(body: str | bytes) -> Document:
+    """Parse a response, and number its batches from 0. Their ids count all inserts, which can differ between builds."""
+    numbers: dict[int, int] = {}
+
+    def renumber(item: Document) -> Document:
+        if isinstance(item.get("batch"), int):
+            item["batch"] = numbers.setdefault(item["batch"], len(numbers))
+        return item
+
+    document: Document = json.loads(body, object_hook=renumber)
+    return document
+
+
 class Build:
     """A standalone node, or a cluster whose follower gets the requests. ``stack`` ends the nodes."""
 
@@ -68,7 +81,7 @@ class Build:
                 connection.request(spec.method, _target(spec, dict(request)))
             reply = connection.getresponse()
             head = {"status": reply.status, "headers": dict(reply.headers)}
-            return {"ok": reply.status < 300, **head, "body": json.load(reply)}
+            return {"ok": reply.status < 300, **head, "body": _parse(reply.read())}
 
     def _send_line(self, line: str) -> Document:
         with socket.create_connection(self._node.text, WAIT_S) as link, link.makefile("rb") as file:
@@ -77,7 +90,7 @@ class Build:
         words = head.split()[1:]
         is_ok = words[0] not in {"fail", "error"}
         if words[0] in {"ok", "fail"}:
-            return {"ok": is_ok, "status": " ".join(words[:-1]), "body": json.loads(brace + rest)}
+            return {"ok": is_ok, "status": " ".join(words[:-1]), "body": _parse(brace + rest)}
         return {"ok": is_ok, "status": head + brace + rest, "body": {}}
 
     def wait(self, claim: Document, ending: tuple[str, Document] | None) -> Document:
