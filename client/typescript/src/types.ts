@@ -59,7 +59,8 @@ export interface EnqueueOptions extends RunOptions {
   at?: Date | number | undefined;
   /**
    * The ids of jobs that must succeed first, or with `afterNeeds: "end"` only end.
-   * A job that no longer exists counts as succeeded, even if it was replaced or has expired without running.
+   * A job that no longer exists counts as succeeded, even if it has expired without running.
+   * If it was replaced in the last five minutes, the job waits for the replacement.
    */
   after?: string[] | undefined;
   afterNeeds?: wire.Insert["after_needs"];
