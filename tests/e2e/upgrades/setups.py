@@ -91,22 +91,24 @@ async def _shards(site: Site) -> Setup:
         MixedCluster(site.folder, proxies, hosts, len(hosts), site.report, site.earlier, flags)
         for hosts in shards.values()
     ]
-    owners = list(shards)
+    # No prefix leaves the shard of the load. Such a shard does not store the outcome of a request that leaves a
+    # schedule unchanged, so it would apply the duplicates that the load sends.
+    prefixes = iter(["shop", "calls-0", "calls-1"])
 
-    async def move_shop(context: FaultContext, rng: Random) -> None:
-        """Move the prefix of the application to the shard that does not have it."""
-        owners.reverse()
+    async def move_prefix(context: FaultContext, rng: Random) -> None:
+        """Move the application's next prefix out of the default shard."""
+        prefix = next(prefixes)
         id_ = rng.choice(list(context.cluster.nodes))
         async with clusters[shard_of[id_] != "main"].client(id_) as client:
 
             async def problem() -> str:
-                move = await client.cluster.move_prefix("shop", owners[0], "status")
-                return "" if (move.state, move.owner) == ("settled", owners[0]) else str(move)
+                move = await client.cluster.move_prefix(prefix, "other", "status")
+                return "" if (move.state, move.owner) == ("settled", "other") else str(move)
 
-            await client.cluster.move_prefix("shop", owners[0])
+            await client.cluster.move_prefix(prefix, "other")
             await until_solved(problem)
 
-    return Setup(clusters, changes=[move_shop])
+    return Setup(clusters, changes=[move_prefix])
 
 
 async def _postgres(site: Site) -> Setup:
