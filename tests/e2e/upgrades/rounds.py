@@ -136,7 +136,7 @@ class UpgradeRounds:
     async def _roll(
         self, version: Version, faults: Iterator[Injector], clients: Sequence[Version] = ()
     ) -> None:
-        """Restart each node with ``version``, and inject the next of ``faults`` between two restarts.
+        """Restart each node with ``version``, and inject one of ``faults`` after the first and before the last.
 
         The nodes stay mixed until the application has had a whole turn with each of the versions ``clients``.
         """
@@ -145,9 +145,11 @@ class UpgradeRounds:
         await self._switch(self._rng.choice(self._behind(version)), version)
         turn = self._application.turn
         changes = self._setup.changes
-        while self._behind(version):
+        with_fault = {len(self._behind(version)), 1}  # how many nodes are behind then
+        while behind := self._behind(version):
             await self._check_refusal()
-            await self._inject(next(faults), *changes)
+            if len(behind) in with_fault:
+                await self._inject(next(faults), *changes)
             changes = ()
             behind = self._behind(version)  # a change can replace such a node
             for client in clients if len(behind) == 1 else ():

@@ -46,8 +46,8 @@ class Site:
 class Setup:
     """Clusters whose nodes have not started yet.
 
-    While the versions are mixed, each restart is followed by a fault, alternately of ``partitions`` and of ``kills``.
-    Each of ``changes`` is made once on the way from one version to the other.
+    While the versions are mixed, the faults are alternately of ``partitions`` and of ``kills``. Each of ``changes`` is
+    made once on the way from one version to the other.
     """
 
     clusters: Sequence[MixedCluster]
