@@ -41,6 +41,7 @@ SQL_REPLACES_FAILED: Final = Feature(2, "An enqueue in SQL replaces a failed or 
 AFTER_FOLLOWS_REPLACEMENTS: Final = Feature(2, "A new job waits for its dependency's replacement.")
 MORE_SETTINGS: Final = Feature(2, "SQS queues leave room for other queue settings.")
 GUARDS_SIGNALS: Final = Feature(2, "A workflow accepts only one signal for a given version.")
+KEEPS_DOC_REFUSALS: Final = Feature(2, "A change of a schedule runs once after a prefix has moved.")
 SHARED_LIMITS: Final = Feature(
     2,
     "Several queues can share one limit.",
@@ -65,6 +66,7 @@ FEATURES: Final[Sequence[Feature]] = (
     AFTER_FOLLOWS_REPLACEMENTS,
     MORE_SETTINGS,
     GUARDS_SIGNALS,
+    KEEPS_DOC_REFUSALS,
     SHARED_LIMITS,
     MAX_DELAY,
     TOPICS,

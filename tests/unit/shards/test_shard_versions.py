@@ -9,10 +9,13 @@ from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
 
 from raftq.wire.diagnosis import Problem
+from raftq.wire.formats import encode
 from raftq_cluster.apis.diagnostics.problems import urgency
+from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Done, Modified, Posted, Refused
 from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.wire import pack_outcome
@@ -27,6 +30,25 @@ async def test_move_needs_log_format_of_source_in_target(newer, owner):
         reply = await moved(shards, "shop", "mail")
         assert reply.owner == owner
         assert ("raftq cluster upgrade" in reply.failure) == (owner == "main")
+
+
+@pytest.mark.parametrize(("rules", "stays_paused"), [(FIRST, False), (NEWEST, True)])
+async def test_duplicate_resume_keeps_later_pause_after_prefix_has_left(rules, stays_paused):
+    async with joined_shards(mail="mail") as shards:
+        node = shards["main"]
+
+        async def send(name, **fields):
+            body = encode({"queue": "/app/cron/report", "key": "k", **fields})
+            request = decode_request(body, VERBS[name].request, node.limits)
+            return (await call(node, VERBS[name], request))[1]
+
+        shards.own("main").shared.backend._machine.rules = rules
+        await moved(shards, "shop", "mail")
+        await send("set_schedule", schedule="1h")
+        await send("resume_schedule", idempotency_key="no-change")
+        await send("pause_schedule")
+        await send("resume_schedule", idempotency_key="no-change")
+        assert (await send("schedule")).paused == stays_paused
 
 
 async def test_import_refuses_export_of_newer_log_format_before_replacing_anything():

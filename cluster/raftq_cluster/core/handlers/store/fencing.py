@@ -9,8 +9,17 @@ from typing import Any
 
 from raftq.wire.names import prefix_of
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import MISSING, Claimed, DocsClaimed, Outcome, Refused, Renewed
+from raftq_cluster.core.outcomes import (
+    MISSING,
+    Claimed,
+    DocsClaimed,
+    FailedPart,
+    Outcome,
+    Refused,
+    Renewed,
+)
 from raftq_cluster.core.routing_keys import awaited_by, names_in, parts_of, pattern_of
+from raftq_cluster.core.rules import KEEPS_DOC_REFUSALS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import record_key_of
 from raftq_cluster.core.tables.store.prefixes import can_match
@@ -89,6 +98,17 @@ def _admit_renewal(state: State, renew: op.Renew) -> op.Renew | Refused:
     if renew.targets and not targets:
         return moving(_closed_queue_of(state, renew.targets[0].id))
     return renew._replace(targets=targets)
+
+
+def is_provisional(state: State, refused: Refused) -> bool:
+    """Return whether a retry must run again, because a missing task may be in another shard, and may move back here.
+
+    A missing doc cannot be elsewhere, because ``admit`` has checked its namespace.
+    """
+    if state.rules >= KEEPS_DOC_REFUSALS.log_format:
+        of_tasks = tuple([part for part in refused.failed if isinstance(part, FailedPart)])
+        refused = refused._replace(failed=of_tasks)
+    return misses_tasks(refused)
 
 
 def misses_tasks(outcome: Outcome) -> bool:
