@@ -21,6 +21,7 @@ from tests.e2e.upgrades.application import Application
 from tests.e2e.upgrades.cluster import MixedCluster, until_solved
 from tests.e2e.upgrades.setups import LOAD_PREFIX, SETUPS, Setup, Site
 from tests.e2e.upgrades.versions import Version
+from tests.workloads.drivers import Refusal
 from tests.workloads.http import V1Http
 from tests.workloads.roles import LargeProducer
 from tests.workloads.sql import SqlProducer
@@ -65,7 +66,7 @@ class UpgradeRounds:
         self._began_s = time.monotonic()
         self._counts = Counter[str]()
         self._is_killed = cycle([False, True])
-        self._load = Load(f"/{LOAD_PREFIX}/", self._ids, self._address, str(seed))
+        self._load = Load(f"/{LOAD_PREFIX}/", self._ids_for_load, self._address, str(seed))
         large = _SlowLargeProducer(self._load, "large", Random(seed), V1Http(self._address))
         self._load.add_client(large)
         self._application = Application(folder, [earlier, later], self._addresses, Random(seed))
@@ -114,6 +115,11 @@ class UpgradeRounds:
             await asyncio.gather(*map(cluster.stop, cluster.nodes))
             await cluster.start_all()
         await self._check_nodes()
+        if len(self._setup.clusters) > 1:
+            # Every shard refuses a request for a deleted task, so the refusal can have the index of another log.
+            for call in load.history.calls:
+                if isinstance(call.outcome, Refusal):
+                    call.index = 0
         await load.check()
 
     async def _upgrade(self) -> None:
@@ -222,6 +228,10 @@ class UpgradeRounds:
 
     def _ids(self) -> list[str]:
         return [id_ for cluster in self._setup.clusters for id_ in cluster.nodes]
+
+    def _ids_for_load(self) -> list[str]:
+        """Return the nodes of the load's own shard, because the checkers need the indexes and keys of one log."""
+        return list(self._setup.clusters[-1].nodes)
 
     def _cluster_of(self, id_: str) -> MixedCluster:
         """Return the cluster of a current or removed node."""
