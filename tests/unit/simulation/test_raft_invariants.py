@@ -42,7 +42,7 @@ def probe(log, term=1, incarnation="n1.1"):
     return SimpleNamespace(
         _incarnation=incarnation,
         wal=log,
-        wrapper=SimpleNamespace(term=term),
+        wrapper=SimpleNamespace(term=term, is_leader=True),
         engine=engine,
         data_at=lambda index: log.memory.entry(index)[1],
     )
@@ -131,6 +131,20 @@ def test_on_commit_requires_entry_on_majority_of_disks(raft, violations):
     raft.on_disk = lambda node, _index, _term: node == "n1"
     raft.on_commit(probe(Log(1, 1)), 1, 2)
     assert "on the disks of ['n1'] only" in violations[0]
+
+
+@pytest.mark.parametrize(("is_leader", "reports"), [(False, 0), (True, 1)])
+def test_on_commit_counts_uncommitted_member_list_only_at_leader(
+    raft, violations, is_leader, reports
+):
+    log = Log(1, 1, commands=[bytes([CONFIG]) + encode_members(THREE), NOOP])
+    raft.on_commit(probe(log), 0, 1)
+    raft.on_disk = lambda node, _index, _term: node in ("n1", "n2")
+    node = probe(log)
+    node.engine = SimpleNamespace(members=(*THREE, Member("n4", "", True, "")), config_index=3)
+    node.wrapper = SimpleNamespace(term=1, is_leader=is_leader, commit_index=2)
+    raft.on_commit(node, 1, 2)
+    assert len(violations) == reports
 
 
 def test_before_apply_requires_once_in_order_and_as_committed(raft, violations):

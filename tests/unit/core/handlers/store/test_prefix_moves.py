@@ -28,6 +28,7 @@ from raftq_cluster.core.handlers.store import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Modified, Refused
 from raftq_cluster.core.restore import restore
+from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.core.snapshots import export, prefix_copy, snapshot
 from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.prefix_copy import COPIED, InseparableError, prefix_records
@@ -318,6 +319,18 @@ def test_former_owner_does_not_store_that_the_workflow_of_a_post_is_missing():
     new = move(old)
     assert old.do(post).code == "task_not_found"
     assert move(new, old, epoch=3).do(post).posted[0].accepted
+
+
+@pytest.mark.parametrize(("rules", "is_stored"), [(FIRST, False), (NEWEST, True)])
+def test_former_owner_stores_that_a_doc_of_another_prefix_is_missing(rules, is_stored):
+    old = DocTable()
+    move(old)
+    old.machine.rules = rules
+    depend = transact(doc_depends=[op.DocTarget("stays", "d", 1)])._replace(header=header(**KEY))
+    refused = old.do(depend)
+    assert refused.code == "dependency"
+    old.do(transact(doc_inserts=[op.DocInsert("stays", "k", "", "d")]))
+    assert (old.do(depend) == refused) == is_stored
 
 
 def test_copy_is_hidden_until_it_is_opened():
