@@ -75,6 +75,7 @@ class Scene:
     outdate: Callable[[], Any] | None
     typed: dict[str, str] = field(default_factory=dict)  # by the name of the field
     tick: str = ""  # a row to select first
+    shown: str = ""  # text to wait for, if the page can show a cached response at first
 
 
 def url(page: str, **query: str) -> str:
@@ -247,7 +248,8 @@ def transfer(shop: Shop, _name: str) -> Scene:
         return shop.client.cluster.status().leader
 
     to = next(it.id for it in shop.client.cluster.status().members if it.role == "follower")
-    return Scene("cluster.html", "Transfer leadership", leader, to, None, {"to": to})
+    shown = f"Leader{leader()}"
+    return Scene("cluster.html", "Transfer leadership", leader, to, None, {"to": to}, shown=shown)
 
 
 WAITING, FAILED = ("f", "waiting", 1), ("f/err", "failed", 2)

@@ -83,6 +83,7 @@ class Operator:
         self.page, self.scene = page, scene
         self.dialog, self.toast = page.get_by_role("dialog"), page.locator("rq-toast").last
         navigate(page, scene.path)
+        expect(page.locator("main")).to_contain_text(scene.shown)
         if scene.tick:
             page.locator(f'[type=checkbox][value^="{scene.tick.partition(":")[0]}"]').check()
         self.button = page.locator(f"main [data-action={action}]:visible")
