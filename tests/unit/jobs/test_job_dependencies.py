@@ -301,3 +301,22 @@ def test_after_waits_for_each_earlier_and_later_replacement() -> None:
         announce.enqueue("late")
         jobs.advance("6s")
     assert runs == ["v3", "batched", "late"]
+
+
+def test_job_that_takes_a_result_does_not_run_before_an_earlier_replacement() -> None:
+    wiki, runs = App("/wiki"), []
+
+    @wiki.job(keep="1d")
+    async def work(name: str, source: Job[None] | None = None) -> None:
+        runs.append(name)
+
+    with InMemoryApp(wiki) as jobs:
+        save = work.options(key="page", replace=True, delay="6s")
+        first = save.enqueue("v1")
+        save.enqueue("v2")
+        work.options(after=[first]).enqueue("late", work.enqueue("other"))
+        taker = work.enqueue("takes v1", first)
+        jobs.advance("6s")
+        with pytest.raises(JobFailed, match="is gone"):
+            taker.result()
+    assert runs == ["other", "v2", "late"]

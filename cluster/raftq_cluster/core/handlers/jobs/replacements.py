@@ -57,12 +57,15 @@ def followed(state: State, operation: op.Modify) -> op.Modify:
 
 
 def _relinked(state: State, part: Any, optional: Any, new_ids: set[str]) -> Any:
-    """Return an insert or a change that waits for replacements, unless its task needs its dependencies' results."""
+    """Return an insert or a change that waits for replacements."""
     options = part.options_or_default
-    if not options.after or after_needs_of(optional) == NEEDS_RESULT:
+    if not options.after:
         return part
     # An insert of the same modification can reuse the id of a replaced task.
-    after = tuple([id_ if id_ in new_ids else _latest_of(state, id_) for id_ in options.after])
+    kept = new_ids.intersection(options.after)
+    if after_needs_of(optional) == NEEDS_RESULT:  # a replacement's result is of no use to it
+        kept.update([id_ for id_ in options.after if id_ in state.tasks])
+    after = tuple([id_ if id_ in kept else _latest_of(state, id_) for id_ in options.after])
     return part._replace(options=options._replace(after=after))
 
 

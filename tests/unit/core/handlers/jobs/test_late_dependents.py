@@ -98,10 +98,14 @@ def test_after_follows_running_task_until_it_has_finished() -> None:
     assert awaited(table, "a") == ""
 
 
-def test_after_does_not_take_result_of_replacement() -> None:
+def test_task_that_needs_results_follows_only_a_task_that_is_gone() -> None:
     table = TaskTable()
-    load(table, "a", "b")
-    assert awaited(table, "a", optional=with_fields((), after_needs=NEEDS_RESULT)) == ""
+    load(table, "running")
+    table.claim_one("/load")
+    load(table, "gone", "latest")
+    optional = with_fields((), after_needs=NEEDS_RESULT)
+    assert awaited(table, "running", optional=optional) == "running"
+    assert awaited(table, "gone", optional=optional) == "latest"
 
 
 def test_after_hides_replacement_from_token_that_may_not_read_it() -> None:
