@@ -77,6 +77,18 @@ async def test_submit_forwards_no_new_feature_to_earlier_version(own_format):
         assert "off until you run 'raftq cluster upgrade'" in new.detail
 
 
+async def test_read_that_earlier_version_does_not_know_names_the_shard_to_upgrade(monkeypatch):
+    async with joined_shards(mail="mail") as shards:
+        shards.max_log_format = FIRST
+        shards.nodes["mail"].server.stop()  # the link connects again
+        await until(shards.nodes["main"].router.warnings)
+        await shards.until_joined()
+        monkeypatch.delitem(wire.QUERIES, "QueueSettings")
+        link = shards.nodes["main"].router.shard("mail")
+        with pytest.raises(Refusal, match="the shard mail runs an earlier version"):
+            await link.read(queries.QueueSettings("/mail"))
+
+
 async def test_read_ignores_fields_that_only_other_shard_knows(monkeypatch):
     class EarlierRow(NamedTuple):
         pattern: str
