@@ -211,7 +211,7 @@ class Queue extends Page {
     const { name } = this
     const { stats, settings } = await queueOf(name)
     const [why] = await bottlenecksOf([name])
-    if (why?.shared) return this.loadLimit(why, settings)
+    if (name && why?.shared) return this.loadLimit(why, settings)
     const hasGrown = !this.isCached && stats.waiting > this.data?.stats.waiting
     const states = Object.keys(STATES)
     const named = states.find((each) => each === this.params.get('state'))

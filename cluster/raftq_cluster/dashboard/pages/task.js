@@ -79,7 +79,7 @@ function valueSection(task, name) {
 
 const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
   <pre class="call" tabindex="0">${task.value_size
-    ? `Arguments and result together are too large to show: raftq get ${task.id}`
+    ? `Arguments and result together are too large to show: ${line('raftq get', [task.id])}`
     : indentedJson(task.result?.value ?? null, 4)}</pre>`)
 
 // If some dependents are not shown, the command lists them all.
