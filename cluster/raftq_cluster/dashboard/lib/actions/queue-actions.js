@@ -37,7 +37,7 @@ export const resumeQueue = (name) => ({
   async run({ write }) {
     const { settings } = await read('/v1/settings')
     const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
-    await configure(write, name, { paused: above?.value && !ownSettings(name, settings).shared ? false : undefined })
+    await configure(write, name, { paused: above?.value ? false : undefined })
     return `${name} resumed`
   },
 })

@@ -210,6 +210,14 @@ def test_tasks_under_the_name_of_a_limit_obey_pause_and_bound_of_pattern() -> No
     assert len(table.claim(LIMIT, limit=9)) == 1
 
 
+def test_resumed_limit_releases_its_own_tasks_from_pause_of_pattern() -> None:
+    table = table_of(max_running=9)
+    table.insert(LIMIT)
+    table.configure("*", paused=True)
+    table.configure(LIMIT, shared=True, paused=False)
+    assert table.claim(LIMIT)
+
+
 @pytest.mark.parametrize(
     ("operation", "detail"),
     [
