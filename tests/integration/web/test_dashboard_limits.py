@@ -30,6 +30,17 @@ def test_limit_page_explains_pauses_and_resumes_limit(shop: Shop) -> None:
     assert shop.errors == []
 
 
+def test_limit_page_resumes_own_tasks_that_a_pattern_has_paused(shop: Shop) -> None:
+    shop.client.configure("/shop/held/limit", shared=True, max_running=1)
+    shop.client.put("/shop/held/limit", {})
+    shop.client.configure("/shop/held/*", paused=True)
+    page = shop.open("queue.html?name=/shop/held/limit")
+    page.get_by_role("button", name="Resume").click()
+    expect(page.get_by_role("button", name="Pause")).to_be_visible()
+    assert shop.client.claim("/shop/held/limit", lease="10m")
+    assert shop.errors == []
+
+
 def test_search_finds_jobs_by_exact_header_and_says_if_it_is_cut(shop: Shop) -> None:
     orders = [HOSTILE, f"{HOSTILE}4", *["1"] * 201]
     shop.client.put_many([Insert("/shop/pack", {}, headers={"order": it}) for it in orders])
