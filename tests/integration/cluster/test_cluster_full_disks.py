@@ -1,7 +1,7 @@
 """Real nodes whose small disks another program has nearly filled."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -13,12 +13,12 @@ from tests.support.processes.cluster import ClusterProcess
 
 import raftq
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
-from raftq_cluster.service.quotas.failures import CUT_MARK
+from raftq_cluster.service.quotas.failures import CUT_MARK, MAX_SHORT_ERROR_BYTES
 
 pytestmark = [pytest.mark.slow, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 LEFT_BYTES: Final = 24 << 20
-TASKS: Final = 8_000  # more than can fail in ``LEFT_BYTES``
+TASKS: Final = 8_000  # more than can keep their cut error texts in ``LEFT_BYTES``
 BATCH: Final = 100
 LOG: Final = "x" * 4_000
 
@@ -37,15 +37,14 @@ def disks(tmp_path: Path) -> Iterator[list[Disk]]:
         yield disks
 
 
-def fail_until_refused(url: str) -> int:
-    """Move tasks to the dead-letter queue until the cluster keeps refusing that, and return their number."""
-    count = 0
-    with raftq.Client(url, timeout="10s") as client, suppress(raftq.Overloaded):
+def fail_all(url: str) -> list[str]:
+    """Move all tasks to the dead-letter queue, and return the error texts that were stored."""
+    texts = []
+    with raftq.Client(url, timeout="10s") as client:
         while tasks := client.claim("/q", limit=BATCH, lease="15s"):
             changes = [task.change(queue="/q/err", err="e" * 2_000) for task in tasks]
-            assert client.modify(changes=changes).changed[0].err.endswith(CUT_MARK)
-            count += len(tasks)
-    return count
+            texts += [task.err for task in client.modify(changes=changes).changed]
+    return texts
 
 
 def write_log(client: raftq.Client, size_bytes: int) -> None:
@@ -64,7 +63,10 @@ def test_cluster_drains_after_failures_have_used_the_spare_reserve(
         for disk in disks:
             disk.fill(LEFT_BYTES)
         cluster.start()
-        assert 0 < fail_until_refused(cluster.text_url()) < TASKS
+        texts = fail_all(cluster.text_url())
+        assert len(texts) == TASKS
+        assert texts[0].endswith(CUT_MARK)
+        assert min(map(len, texts)) <= MAX_SHORT_ERROR_BYTES
 
         # This much log fits only if the nodes take snapshots.
         write_log(client, 3 * SEGMENT_BYTES)
