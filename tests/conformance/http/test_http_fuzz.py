@@ -26,15 +26,18 @@ from tests.support.in_process.http_node import serving
 from tests.support.samples import bounded
 
 from raftq.wire.jobs import key_prefix_error
+from raftq.wire.names import is_topic
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import KEY_HEADER
+from raftq_cluster.service.schedules.runs import is_function
 
 pytestmark = pytest.mark.weekly
 
 # What is too large has a status of its own; a key that was used before may name another request.
+# A valid cursor of events may belong to another cluster.
 REFUSED = ["400", "404", "405", "409", "413", "415"]
-TAKEN = ["2xx", "404", "409", "422", "429"]
+TAKEN = ["2xx", "404", "409", "410", "422", "429"]
 CONFIG = schemathesis.Config.from_dict(
     {
         "checks": {
@@ -170,6 +173,13 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
             return "step" in fields or given >= {"workflow", "path"}
         case "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
+        case "/v1/bottlenecks" if isinstance(fields.get("exact"), list):
+            return not all(re.fullmatch("[!-~]+", str(name)) for name in fields["exact"])
+        case "/v1/workflows/start":
+            return has_invalid_max_delay(fields)
+        case "/v1/subscriptions" | "/v1/subscriptions/delete" if case.method.upper() == "POST":
+            topic, queue = str(fields.get("topic")), str(fields.get("queue"))
+            return not is_topic(topic) or is_topic(queue) or not is_function(queue)
         case "/v1/modify" | "/v1/modify-and-claim":
             return has_invalid_part(fields.get("modify", fields))
     return has_invalid_job_filter(case.path, given)
@@ -181,11 +191,15 @@ def has_invalid_part(modification: Any) -> bool:
     A completion allows only some fields.
     """
 
-    def given_in(name: str) -> list[set[str]]:
+    def parts_in(name: str) -> list[dict[str, Any]]:
         parts = modification.get(name) if isinstance(modification, dict) else None
-        documents = [it for it in parts if isinstance(it, dict)] if isinstance(parts, list) else []
-        return [{field for field, value in it.items() if value} for it in documents]
+        return [it for it in parts if isinstance(it, dict)] if isinstance(parts, list) else []
 
+    def given_in(name: str) -> list[set[str]]:
+        return [{field for field, value in it.items() if value} for it in parts_in(name)]
+
+    if any(map(has_invalid_max_delay, parts_in("inserts"))):
+        return True
     if any("error_code" in it and "error" not in it for it in given_in("completions")):
         return True
     targets = ({"id"}, {"id", "queue"}, {"queue", "key"})
@@ -193,6 +207,15 @@ def has_invalid_part(modification: Any) -> bool:
         "complete" in it or ("reason_code" in it and not it & {"err", "cancel"})
         for it in given_in("changes")
     )
+
+
+def has_invalid_max_delay(insert: dict[str, Any]) -> bool:
+    """``max_delay_ms`` needs a key that is replaced, and a delay that is not longer."""
+    delay_ms, max_delay_ms = insert.get("delay_ms"), insert.get("max_delay_ms")
+    if type(max_delay_ms) is not int or not max_delay_ms:
+        return False
+    is_replaced = insert.get("key") and insert.get("if_key_exists") == "replace"
+    return not (is_replaced and type(delay_ms) is int and 0 < delay_ms <= max_delay_ms)
 
 
 def has_invalid_job_filter(path: str, given: set[str]) -> bool:
@@ -264,7 +287,8 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
 
 def respect_idempotency_key(path: str, body: dict[str, Any], header: object) -> None:
     """Send only one key, and with it the time that bounds a bulk request."""
-    if is_key(body.get("idempotency_key")) and is_key(header):
+    key = body.get("idempotency_key")  # unlike the header, it need not be ASCII
+    if isinstance(key, str) and is_key(key.encode("ascii", "replace").decode()) and is_key(header):
         del body["idempotency_key"]
     if path in BULK_PATHS and (header or body.get("idempotency_key")):
         body.setdefault("before", 1)
