@@ -74,8 +74,9 @@ async def test_relay_gives_each_subscriber_one_copy(site):
 async def test_topics_count_messages_without_subscriber(site):
     async with site() as service:
         await publish(service, 1, 2)
-        topic = await listed_when(service, lambda topic: topic.unrouted == 2)
-        assert (topic.name, topic.subscribers, topic.backlog) == (PAID, [], 0)
+        # The counts come from separate reads, between which the relay can run.
+        topic = await listed_when(service, lambda it: it.unrouted >= 2 and not it.backlog)
+        assert (topic.name, topic.subscribers, topic.unrouted) == (PAID, [], 2)
 
 
 async def test_relay_on_postgres_copies_only_committed_sql_inserts():
