@@ -35,15 +35,20 @@ from raftq_cluster.service.schedules.runs import is_function
 pytestmark = pytest.mark.weekly
 
 # What is too large has a status of its own; a key that was used before may name another request.
-# A valid cursor of events may belong to another cluster.
 REFUSED = ["400", "404", "405", "409", "413", "415"]
-TAKEN = ["2xx", "404", "409", "410", "422", "429"]
+TAKEN = ["2xx", "404", "409", "422", "429"]
 CONFIG = schemathesis.Config.from_dict(
     {
         "checks": {
             "negative_data_rejection": {"expected-statuses": REFUSED},
             "positive_data_acceptance": {"expected-statuses": TAKEN},
         },
+        "operations": [
+            {  # a valid cursor may belong to another cluster
+                "include-path": "/v1/events",
+                "checks": {"positive_data_acceptance": {"expected-statuses": [*TAKEN, "410"]}},
+            }
+        ],
         # Beyond ASCII the document cannot say which characters are printable.
         "generation": {"codec": "ascii"},
     }
