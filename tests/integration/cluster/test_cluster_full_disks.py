@@ -65,8 +65,9 @@ def test_cluster_drains_after_failures_have_used_the_spare_reserve(
         cluster.start()
         texts = fail_all(cluster.text_url())
         assert len(texts) == TASKS
-        assert texts[0].endswith(CUT_MARK)
-        assert min(map(len, texts)) <= MAX_SHORT_ERROR_BYTES
+        unmarked = [text for text in texts if not text.endswith(CUT_MARK)]
+        assert 0 < len(unmarked) < TASKS
+        assert all(len(text.encode()) <= MAX_SHORT_ERROR_BYTES for text in unmarked)
 
         # This much log fits only if the nodes take snapshots.
         write_log(client, 3 * SEGMENT_BYTES)
