@@ -181,6 +181,9 @@ class Listing:
                 present = _states_in(queue)
                 wanted = [state for state in states if state in present]
                 if wanted and (name or _is_listed(queue.name, path)):
+                    if "waiting" in present:
+                        # Before the tasks are read, a job can enter a state that the counts do not show.
+                        wanted = [state for state in states if state in present or state in ACTIVE]
                     yield _Scan(number, queue.name, wanted)
             self.index = max(self.index, walk.index)
 
