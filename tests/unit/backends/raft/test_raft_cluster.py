@@ -82,6 +82,9 @@ async def test_acknowledged_write_is_visible_on_every_node(three):
 async def test_empty_claim_creates_no_entry_on_any_node(three):
     await three.do("n1", put("a", "/other"))
     before = max(backend.status().index for backend in three.backends.values())
+    # A node logs every claim while it has an entry left to apply.
+    await three.until(lambda: all(it.status().index == before for it in three.backends.values()))
+    await three.until(lambda: all(three.running(it).engine.is_quiescent for it in three.backends))
     for node_id in three.backends:
         assert (await three.do(node_id, take()))[0] == Claimed(())
     assert max(backend.status().index for backend in three.backends.values()) == before
