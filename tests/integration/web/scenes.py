@@ -65,6 +65,12 @@ async def payout(flow: raftq.AsyncFlow) -> str:
     return f"paid {amount}"
 
 
+@app.workflow
+async def quote(flow: raftq.AsyncFlow) -> None:
+    request = await flow.receive(raftq.Signal("double", int, reply=int))
+    request.reply(2 * request.value)
+
+
 @dataclass
 class Scene:
     path: str

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec import Raw
 from playwright.sync_api import Page, Route, expect
-from tests.integration.web.scenes import app, job, payout, refund, report, ship, start
+from tests.integration.web.scenes import app, job, payout, quote, refund, report, ship, start
 from tests.support.apps.web_shop import Shop, freeze, navigate
 from tests.support.client.schedules import set_schedule
 from tests.support.processes.cluster import until
@@ -55,6 +55,14 @@ def test_signal_dialog_sends_all_digits_of_a_decimal(shop: Shop) -> None:
     confirm(page)
     expect(page.get_by_label("Result")).to_contain_text(f"paid {amount}")
     expect(page.locator("table.signals")).to_contain_text(amount)
+
+
+def test_signal_toast_shows_all_digits_of_a_reply(shop: Shop) -> None:
+    page = shop.open(f"task.html?id={start(shop, quote, 'reply', 'suspended')}")
+    page.get_by_role("button", name="Send double").click()
+    page.get_by_label("Value (JSON)").fill("12345678901234567")
+    confirm(page)
+    expect(page.get_by_role("status").last).to_contain_text("has replied 24691357802469134")
 
 
 @pytest.mark.parametrize("noticed_by", ["page", "node"])
@@ -126,8 +134,8 @@ def test_settings_dialog_names_invalid_field_and_keeps_concurrent_change(shop: S
 
 def test_shell_quote_keeps_every_character(shop: Shop) -> None:
     text = "it's\t$HOME\n\x1b[2J\x85 é"
-    quote = "text => import('/ui/lib/format.js').then((it) => it.shellQuote(text))"
-    quoted = shop.open("token.html").evaluate(quote, text)
+    script = "text => import('/ui/lib/format.js').then((it) => it.shellQuote(text))"
+    quoted = shop.open("token.html").evaluate(script, text)
     assert quoted.isprintable()
     assert subprocess.check_output(["bash", "-c", f"printf %s {quoted}"]).decode() == text
 
@@ -208,6 +216,16 @@ def test_rollout_keeps_the_rest_if_the_first_ten_never_ran(shop: Shop, how: str)
     shop.client.delete(*first) if how == "delete" else shop.client.jobs.cancel(path=f"/{how}")
     expect(page.get_by_role("status").last).to_contain_text("the rest were not requeued")
     assert len(shop.client.tasks(f"/{how}/f/err")) == 5
+
+
+def test_rollout_calls_outcome_unknown_if_the_events_are_gone(shop: Shop) -> None:
+    page = begin_rollout(shop, "evicted", "job")
+    page.route("**/v1/tasks/*/events", lambda route: route.fulfill(json={"events": [], "since": 0}))
+    shop.client.delete(*shop.client.claim("/evicted/f", limit=10))
+    expect(page.get_by_role("status").last).to_contain_text(
+        "10 of 10 ended with an unknown outcome: the rest were not requeued"
+    )
+    assert len(shop.client.tasks("/evicted/f/err")) == 5
 
 
 def test_rollout_stays_visible_beside_other_actions_and_reports_retries(shop: Shop) -> None:

@@ -194,7 +194,7 @@ export async function change(method, path, body, onDoubt) {
   const key = randomKey()
   for (let attempt = 1; ; attempt += 1) {
     try {
-      return await send(method, path, { body, key })
+      return await send(method, path, { body, key, isExact: true })
     } catch (error) {
       if (['outcome_unknown', 'unreachable', 'internal'].includes(error.code)) onDoubt()
       const stale = error.failed?.find(({ reason }) => reason === 'version' || reason === 'missing')

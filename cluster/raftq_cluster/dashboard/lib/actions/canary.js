@@ -4,12 +4,13 @@ import { isServed, workers } from '../cluster.js'
 
 export const CANARY_SIZE = 10
 const POLL_MS = 1000
-const ENDED = ['finished', 'failed', 'cancelled']
+const ENDED = ['finished', 'failed', 'cancelled', 'unknown']
 
-// A task that is gone was completed by its worker, or else deleted. Only its events tell which.
+// A task that is gone was completed by its worker, or else deleted. Only its events tell which, and they expire.
 async function fateOf(id) {
   const { events } = await get(`/v1/tasks/${encodeURIComponent(id)}/events`)
   const kind = events.findLast((event) => event.kind !== 'collected')?.kind
+  if (!kind) return { id, state: 'unknown' }
   return { id, state: kind === 'done' ? 'finished' : 'cancelled' }
 }
 
@@ -26,6 +27,7 @@ async function statusOf(ids, ended) {
   const problems = [
     counted(inState('failed'), 'failed again'),
     counted(inState('cancelled'), 'did not complete (cancelled or deleted)'),
+    counted(inState('unknown'), 'ended with an unknown outcome'),
   ]
   const progress = [
     `${inState('finished').length} of ${ids.length} completed`, ...problems,
