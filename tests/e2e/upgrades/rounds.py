@@ -202,9 +202,14 @@ class UpgradeRounds:
             self._counts["comparisons of digests"] += 1
 
     async def _check_refusal(self) -> None:
-        """Check that a mixed cluster refuses to finalize. This also shows that its nodes run different code."""
-        for cluster in self._setup.clusters:
-            if len({version.log_format for version in cluster.versions().values()}) > 1:
+        """Check that a cluster refuses to finalize if it is mixed, or ahead of a whole shard.
+
+        This also shows that the nodes run different code.
+        """
+        clusters = self._setup.clusters
+        formats = [{version.log_format for version in it.versions().values()} for it in clusters]
+        for cluster, own in zip(clusters, formats, strict=True):
+            if len(own) > 1 or max(own) > min(map(max, formats)):
                 assert await _try_to_finalize(cluster), "mixed nodes have finalized the upgrade"
 
     async def _finalize(self) -> None:

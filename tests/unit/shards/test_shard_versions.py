@@ -12,6 +12,7 @@ from raftq.wire.diagnosis import Problem
 from raftq.wire.formats import encode
 from raftq_cluster.apis.diagnostics.problems import urgency
 from raftq_cluster.apis.verbs import VERBS, call
+from raftq_cluster.backends.member_changes import RaiseFormat
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Done, Modified, Posted, Refused
 from raftq_cluster.core.rules import FIRST, NEWEST
@@ -21,6 +22,36 @@ from raftq_cluster.shards import wire
 from raftq_cluster.shards.wire import pack_outcome
 
 pytestmark = pytest.mark.asyncio
+
+
+async def restart_mail(shards, max_log_format):
+    """Let the shard ``mail`` come back with a version that reads log formats up to this one."""
+    shards.max_log_format = max_log_format
+    shards.nodes["mail"].server.stop()  # the link connects again
+    await until(shards.nodes["main"].router.warnings)
+    await shards.until_joined()
+
+
+async def test_upgrade_is_refused_until_other_shard_runs_new_version():
+    async with joined_shards(mail="mail") as shards:
+        shards.own("main").shared.backend._machine.rules = FIRST
+        await restart_mail(shards, FIRST)
+        with pytest.raises(Refusal, match="the shard mail runs an earlier version") as raised:
+            await shards["main"].change_members(RaiseFormat())
+        assert raised.value.code == "change_refused"
+        await restart_mail(shards, NEWEST)
+        await shards["main"].change_members(RaiseFormat())
+
+
+async def test_upgrade_is_refused_while_other_shard_is_lost_unless_it_changes_nothing():
+    async with joined_shards(mail="mail") as shards:
+        shards.lose("mail")
+        await until(shards.nodes["main"].router.warnings)
+        await shards["main"].change_members(RaiseFormat())
+        shards.own("main").shared.backend._machine.rules = FIRST
+        with pytest.raises(Refusal, match="the shard mail cannot be reached") as raised:
+            await shards["main"].change_members(RaiseFormat())
+        assert raised.value.code == "change_refused"
 
 
 @pytest.mark.parametrize(("newer", "owner"), [("main", "main"), ("mail", "mail")])
@@ -67,10 +98,7 @@ async def test_submit_forwards_no_new_feature_to_earlier_version(own_format):
     """An earlier version cannot decode it, and would close the connection that all clients share."""
     async with joined_shards(mail="mail") as shards:
         shards.own("main").shared.backend._machine.rules = own_format
-        shards.max_log_format = FIRST
-        shards.nodes["mail"].server.stop()  # the link connects again
-        await until(shards.nodes["main"].router.warnings)
-        await shards.until_joined()
+        await restart_mail(shards, FIRST)
         operations = [configure("/mail/limit", shared=True), configure("/mail", order="fifo")]
         _, (new, old) = await shards["main"].run(operations)
         assert (type(new), type(old)) == (Refused, Done)
@@ -79,10 +107,7 @@ async def test_submit_forwards_no_new_feature_to_earlier_version(own_format):
 
 async def test_read_that_earlier_version_does_not_know_names_the_shard_to_upgrade(monkeypatch):
     async with joined_shards(mail="mail") as shards:
-        shards.max_log_format = FIRST
-        shards.nodes["mail"].server.stop()  # the link connects again
-        await until(shards.nodes["main"].router.warnings)
-        await shards.until_joined()
+        await restart_mail(shards, FIRST)
         monkeypatch.delitem(wire.QUERIES, "QueueSettings")
         link = shards.nodes["main"].router.shard("mail")
         with pytest.raises(Refusal, match="the shard mail runs an earlier version"):
