@@ -29,7 +29,12 @@ def start_task(work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]
 
 
 def _report_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
+    try:
+        error = task.exception()
+    except asyncio.CancelledError:
+        # A task keeps this error until someone asks for it. Its traceback has the task's owner, which makes a cycle.
+        return
+    if error is not None:
         message = f"the task {task.get_name()!r} has an internal error; the log has the details"
         context = {"message": message, "exception": error, _FATAL: True}
         task.get_loop().call_exception_handler(context)

@@ -9,6 +9,7 @@ import socket
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
+from tests.support.reference_cycles import no_cyclic_garbage
 from tests.support.slow_resolver import slow_resolver
 from tests.support.thread_shortage import no_new_threads
 from tests.support.virtual.peer_nodes import SECRET, Node, Owner
@@ -195,6 +196,13 @@ async def test_inbound_connection_is_freed_without_gc(
         await until(lambda: links() == before)
     finally:
         gc.enable()
+
+
+async def test_connection_to_removed_member_is_in_no_reference_cycle(nodes):
+    with no_cyclic_garbage(outbound.__name__):
+        one, other = await pair(nodes)
+        one.network.set_peers({})
+        await until(lambda: "n1" in other.owner.down)
 
 
 async def test_newer_connection_of_member_replaces_older(nodes):
