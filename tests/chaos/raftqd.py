@@ -3,7 +3,7 @@
 ``CHAOS_CLOCK`` names an 8-byte file with the wall clock's offset in nanoseconds. The monotonic clock is unaffected.
 ``CHAOS_HANGS`` names a file that blocks disk syncs while it exists, or delays them by the seconds that it contains.
 ``CHAOS_OBJECTS`` names a directory, in which the process reports its number of Python objects.
-``CHAOS_EVENT_WINDOW`` replaces the size of the window of recent events, in bytes.
+``CHAOS_SMALL_CACHES``, if it is set, shrinks the bounded caches; see ``tests.chaos.small_caches``.
 ``CHAOS_POSTGRES_LOG_BYTES`` replaces the size of the log that makes a snapshot due on PostgreSQL.
 ``CHAOS_MUTANT`` names a bug from ``tests.chaos.mutants`` to inject.
 ``CHAOS_NAMESPACE`` names the network namespace to enter.
@@ -30,7 +30,7 @@ STALL_FILE: Final = "CHAOS_HANGS"
 MUTANT: Final = "CHAOS_MUTANT"
 NAMESPACE: Final = "CHAOS_NAMESPACE"
 OBJECTS: Final = "CHAOS_OBJECTS"
-EVENT_WINDOW: Final = "CHAOS_EVENT_WINDOW"
+SMALL_CACHES: Final = "CHAOS_SMALL_CACHES"
 POSTGRES_LOG_BYTES: Final = "CHAOS_POSTGRES_LOG_BYTES"
 _POLL_S: Final = 1.0
 _PAUSE_S: Final = 0.05
@@ -126,10 +126,10 @@ def main() -> None:
         time.time = lambda: time_ns() / 1e9
     if path := os.environ.get(STALL_FILE):
         install_sync_stalls(Path(path))
-    if size := os.environ.get(EVENT_WINDOW):
-        from raftq_cluster.service.events import window
+    if os.environ.get(SMALL_CACHES):
+        from tests.chaos.small_caches import shrink_caches
 
-        window.WINDOW_BYTES = int(size)  # type: ignore[misc] # this constant has no setting
+        shrink_caches()
     if size := os.environ.get(POSTGRES_LOG_BYTES):
         from raftq_cluster.backends.postgres import snapshots
 
