@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 EVENTS: Final = "events.jsonl"  # in the directory of a run
+# A dict whose keys come and go doubles once, when its spare entries are used up. With this many tasks, the task table
+# does so during the warm-up. With 200,000, it does so after an hour, and its 7 MiB look like a leak.
+_WAITING: Final = 150_000
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
@@ -67,8 +70,8 @@ def arguments() -> Options:
     add("--backend", default="raft", choices=("raft", "postgres"),
         help="where the nodes keep the log (default raft)")  # fmt: skip
     add("--minutes", type=float, default=60.0, help="how long to run (default 60)")
-    add("--waiting", type=int, default=200_000, metavar="N",
-        help="tasks that wait for the whole run (default 200000)")  # fmt: skip
+    add("--waiting", type=int, default=_WAITING, metavar="N",
+        help="tasks that wait for the whole run (default %(default)s)")  # fmt: skip
     add("--schedules", type=int, default=10_000, metavar="N",
         help="tenants whose schedule runs every 20 minutes (default 10000)")  # fmt: skip
     add("--seed", type=int, default=time.time_ns() % 2**32,
