@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 import raftq
+from raftq_cluster.core.rules import KEEPS_DOC_REFUSALS
 from tests.chaos.faults.context import FaultContext
 from tests.chaos.faults.schedule import Injector
 from tests.chaos.load import Load
@@ -97,11 +98,11 @@ class UpgradeRounds:
         await self._check_nodes()
         await load.begin()
         calls = self._folder / "schedules.txt"
+        schedules = changing_schedules(
+            load, self._address, calls, self._counts, self._ignores_duplicates
+        )
         try:
-            async with (
-                changing_schedules(load, self._address, calls, self._counts) as note_healing,
-                asyncio.TaskGroup() as group,
-            ):
+            async with schedules as note_healing, asyncio.TaskGroup() as group:
                 group.create_task(self._application.run())
                 await self._upgrade()
                 note_healing()
@@ -121,6 +122,13 @@ class UpgradeRounds:
                 if isinstance(call.outcome, Refusal):
                     call.index = 0
         await load.check()
+
+    def _ignores_duplicates(self) -> bool:
+        """Return whether a duplicate of any request to change a schedule has no effect.
+
+        In log format 1, a shard that is receiving a prefix does not store the outcome of one that changes nothing.
+        """
+        return len(self._setup.clusters) == 1 or self._log_format >= KEEPS_DOC_REFUSALS.log_format
 
     async def _upgrade(self) -> None:
         earlier, later, setup = self._earlier, self._later, self._setup
@@ -210,7 +218,7 @@ class UpgradeRounds:
         formats = [{version.log_format for version in it.versions().values()} for it in clusters]
         for cluster, own in zip(clusters, formats, strict=True):
             if len(own) > 1 or max(own) > min(map(max, formats)):
-                assert await _try_to_finalize(cluster), "mixed nodes have finalized the upgrade"
+                assert await _try_to_finalize(cluster), "the upgrade was finalized too early"
 
     async def _finalize(self) -> None:
         """Finalize the upgrade, and check that the earlier version then refuses the data, and leaves it intact."""

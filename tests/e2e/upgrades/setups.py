@@ -91,8 +91,6 @@ async def _shards(site: Site) -> Setup:
         MixedCluster(site.folder, proxies, hosts, len(hosts), site.report, site.earlier, flags)
         for hosts in shards.values()
     ]
-    # No prefix leaves the shard of the load. In log format 1, such a shard does not store the outcome of a request that
-    # leaves a schedule unchanged, so it would apply the duplicates that the load sends.
     prefixes = iter(["shop", "calls-0", "calls-1"])
 
     async def move_prefix(context: FaultContext, rng: Random) -> None:

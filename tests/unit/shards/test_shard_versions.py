@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 from tests.support.in_process.node import until
-from tests.support.in_process.shard_pair import joined_shards, moved
+from tests.support.in_process.shard_pair import do, joined_shards, moved
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
 
@@ -14,6 +14,7 @@ from raftq_cluster.apis.diagnostics.problems import urgency
 from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.backends.member_changes import RaiseFormat
 from raftq_cluster.core import queries
+from raftq_cluster.core.operations import MovePrefix
 from raftq_cluster.core.outcomes import Done, Modified, Posted, Refused
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.service.protocol.decoding import decode_request
@@ -63,8 +64,17 @@ async def test_move_needs_log_format_of_source_in_target(newer, owner):
         assert ("raftq cluster upgrade" in reply.failure) == (owner == "main")
 
 
+async def let_prefix_leave(shards):
+    await moved(shards, "shop", "mail")
+
+
+async def let_prefix_arrive(shards):
+    await do(shards.own("main"), MovePrefix("begin", "mail", 1, "mail", "main"))
+
+
+@pytest.mark.parametrize("move", [let_prefix_leave, let_prefix_arrive])
 @pytest.mark.parametrize(("rules", "stays_paused"), [(FIRST, False), (NEWEST, True)])
-async def test_duplicate_resume_keeps_later_pause_after_prefix_has_left(rules, stays_paused):
+async def test_duplicate_resume_keeps_later_pause_beside_closed_prefix(move, rules, stays_paused):
     async with joined_shards(mail="mail") as shards:
         node = shards["main"]
 
@@ -74,7 +84,7 @@ async def test_duplicate_resume_keeps_later_pause_after_prefix_has_left(rules, s
             return (await call(node, VERBS[name], request))[1]
 
         shards.own("main").shared.backend._machine.rules = rules
-        await moved(shards, "shop", "mail")
+        await move(shards)
         await send("set_schedule", schedule="1h")
         await send("resume_schedule", idempotency_key="no-change")
         await send("pause_schedule")
