@@ -30,6 +30,15 @@ async def test_fetch_transfers_more_than_the_socket_buffers(database: Database) 
         assert await connection.fetchval("SELECT $1::bytea[]", values) == values
 
 
+@pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
+async def test_fetch_keeps_every_byte_and_character(database: Database, kind: type) -> None:
+    data, text = bytes(range(256)), "'\\\"{é}, \N{SNOWMAN}"
+    sql = "SELECT $1::bytea, $2::bytea[], $3::text, $4::text[]"
+    with closing(await connect(database)) as connection:
+        rows = await connection.fetch(sql, kind(data), [kind(data)], text, [text])
+    assert rows == [(data, [data], text, [text])]
+
+
 async def test_fetch_that_is_cancelled_sends_no_cancel_request(database: Database) -> None:
     """The request would end a commit's wait for its standby, and other nodes would see an unreplicated entry."""
     table, connection = f"{database.schema}.permission", await connect(database)

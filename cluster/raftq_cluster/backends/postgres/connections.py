@@ -187,7 +187,9 @@ class _Attempt:
         self.rank: Rank | None = None  # set if the server is writable
         # The open connection; set only if the server is writable and ``check`` has accepted it.
         self.connection: Connection | None = None
-        self.error: Exception | None = None
+        # The message of the failure. The exception would be in a reference cycle, through its traceback.
+        self.error = ""
+        self.is_restore_unfinished = False
 
     async def run(self, database: Database, check: _Check) -> None:
         connection = rank = None
@@ -196,11 +198,12 @@ class _Attempt:
             self.rank = rank = await _rank_of(connection, database.schema)
             await check(connection)
             self.connection = connection
-            self.error = None
+            self.error = ""
             connection = None
         except (*FAILURES, UnicodeError, StartError) as error:
             self.rank = rank
-            self.error = error
+            self.error = error_message(error)
+            self.is_restore_unfinished = isinstance(error, UnfinishedRestoreError)
         finally:
             if connection is not None:
                 connection.close()
@@ -254,7 +257,7 @@ def _search_error(dsn: str, attempts: list[_Attempt], best: _Attempt | None) -> 
     ``best`` is the writable host with the newest log, which the caller's check has rejected. It is None if no writable
     host was found.
     """
-    errors = {attempt: error_message(attempt.error) for attempt in attempts if attempt.error}
+    errors = {attempt: attempt.error for attempt in attempts if attempt.error}
     if set(errors.values()) == {_READ_ONLY}:
         return StartError(_NO_PRIMARY)
     text = "; ".join(
@@ -266,9 +269,7 @@ def _search_error(dsn: str, attempts: list[_Attempt], best: _Attempt | None) -> 
     )
     if best is None:
         return _cannot_connect(dsn, text)
-    return (UnfinishedRestoreError if type(best.error) is UnfinishedRestoreError else StartError)(
-        text
-    )
+    return (UnfinishedRestoreError if best.is_restore_unfinished else StartError)(text)
 
 
 def _cannot_connect(dsn: str, reason: str) -> StartError:
