@@ -73,13 +73,24 @@ def exit_with_parent() -> None:
     threading.Thread(target=watch, daemon=True, name="parent").start()
 
 
+def count_objects() -> int:
+    """Return the number of allocated Python objects, plus a constant.
+
+    CPython keeps up to 2,000 freed tuples of each length up to 20, and counts them as allocated. These free lists grow
+    with each new peak of the load, and so feign a leak. Therefore they are filled first.
+    """
+    for length in range(1, 21):
+        list(map(tuple, [[None] * length] * 2_000))
+    return sys.getallocatedblocks()
+
+
 def report_objects() -> None:
     """Write the number of allocated Python objects to a file every second, so that the soak test can detect leaks."""
 
     def report(path: Path) -> None:
         with path.open("wb", buffering=0) as file:
             while True:
-                os.pwrite(file.fileno(), b"%12d" % sys.getallocatedblocks(), 0)
+                os.pwrite(file.fileno(), b"%12d" % count_objects(), 0)
                 time.sleep(_POLL_S)
 
     if folder := os.environ.get(OBJECTS):
