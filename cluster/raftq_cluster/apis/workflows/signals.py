@@ -69,6 +69,9 @@ class _Delivery(NamedTuple):
     reply_meta: object = None
 
 
+_NO_OUTCOME: Final = _Delivery("unknown", "")
+
+
 async def send_and_wait(
     call: Call, client: ServiceApi, document: api.SignalWorkflowRequest
 ) -> tuple[int, api.DeliveryReply]:
@@ -125,7 +128,7 @@ class _Sender:
     def __init__(self, event: Signal, posted: api.DeliveryReply) -> None:
         self.posted = posted
         self.event = event
-        self.outcome: _Delivery | Exception
+        self.outcome: _Delivery | Exception = _NO_OUTCOME
         self.has_outcome = asyncio.Event()
         self.settled = asyncio.get_running_loop().create_future()
         self._identity = self.event.identity()
@@ -141,6 +144,11 @@ class _Sender:
             self.has_outcome.set()
             if isinstance(outcome, Exception) or outcome.state not in ("unread", "pending"):
                 self.settled.set_result(None)
+
+    def leave(self) -> None:
+        """Forget the outcome, and accept no other. An error would be in a reference cycle, through its traceback."""
+        self.settled.cancel()
+        self.outcome = _NO_OUTCOME
 
     def delivery_in(
         self, task: Task, log: SignalLog, inbox: LogPage, *, can_requeue: bool
@@ -203,7 +211,11 @@ async def _wait(
         await sender.has_outcome.wait()
         if (left_s := deadline_s - asyncio.get_running_loop().time()) >= _MIN_WAIT_S:
             await wait_any([sender.settled], left_s)
+        if isinstance(sender.outcome, Exception):
+            raise sender.outcome
+        return watch.store.index, sender.outcome
     finally:
+        sender.leave()
         quotas.watches.release(client.tenant)
         del watch.senders[sender]
         if not watch.senders:
@@ -212,9 +224,6 @@ async def _wait(
             # the garbage collector (see ``process_memory``).
             del watch.reader
             _remember(quotas, key, watch.reading)
-    if isinstance(sender.outcome, Exception):
-        raise sender.outcome
-    return watch.store.index, sender.outcome
 
 
 class _Reading(NamedTuple):
@@ -236,6 +245,15 @@ def _remember(quotas: Quotas, key: tuple[str, str, str], reading: _Reading | Non
         reading.log.follow([])
         size_bytes = _READING_BYTES + _SIGNAL_BYTES * reading.log.count
         quotas.read_journals.put(key, reading, size_bytes)
+
+
+def _tell_failure(senders: list[_Sender], error: Exception) -> None:
+    """Tell the senders that their workflow could not be read."""
+    is_deleted = isinstance(error, Refusal) and error.code == "task_not_found"
+    is_forged = isinstance(error, MsgspecError | RecursionError | OverflowError)
+    reason = _DELETED if is_deleted else _UNREADABLE
+    for sender in senders:
+        sender.tell(_Delivery("unknown", reason) if is_deleted or is_forged else error)
 
 
 class _Watch:
@@ -282,11 +300,7 @@ class _Watch:
             try:
                 await self._follow(senders)
             except Exception as error:  # noqa: BLE001 - the senders raise it
-                is_deleted = isinstance(error, Refusal) and error.code == "task_not_found"
-                is_forged = isinstance(error, MsgspecError | RecursionError | OverflowError)
-                reason = _DELETED if is_deleted else _UNREADABLE
-                for sender in senders:
-                    sender.tell(_Delivery("unknown", reason) if is_deleted or is_forged else error)
+                _tell_failure(senders, error)
 
     async def _follow(self, senders: list[_Sender]) -> None:
         """Update the senders' delivery states after each change of the workflow.
@@ -308,11 +322,11 @@ class _Watch:
                 sender for sender in senders if sender in self.senders and not sender.settled.done()
             ]
             if senders:
-                await self._until_change(reading.position, senders[-1])
+                await self._until_change(reading.position, senders)
             if not senders or self.has_new_senders.is_set():
                 return
 
-    async def _until_change(self, position: int, newest: _Sender) -> None:
+    async def _until_change(self, position: int, senders: list[_Sender]) -> None:
         # The poll must stay linearizable, because it is the only read that notices if this node is cut off.
         request = LogsRequest(id=self._id, journal=position, wait_ms=_POLL_MS)
         poll = self._loop.create_task(self._ask("logs", request))
@@ -327,9 +341,9 @@ class _Watch:
         if isinstance(error, Refusal) and error.code == "too_busy":
             # The poll was refused because the waiting senders have used up the tenant's quota of waiting requests. Fail
             # the newest sender, so that the next poll fits into the quota.
-            newest.tell(error)
-        elif error is not None:
-            raise error
+            senders[-1].tell(error)
+        elif isinstance(error, Exception):
+            _tell_failure(senders, error)  # raising it here would put it in a cycle with ``poll``
 
     async def _read_to_end(
         self, senders: list[_Sender], version: int | UnsetType
