@@ -1,8 +1,7 @@
 """Write the README's speed table, and the tables and the chart of the manual, from ``docs/benchmarks.json``.
 
-That file has the medians of one run, by ``"quantity: system"``, and names its interpreter. The comparison with NATS is
-a run of its own, in ``docs/benchmarks-nats.json``. The text around the tables is written by hand, except for the lines
-about the interpreter and the machine.
+That file has the medians of one run, by ``"quantity: system"``, and names its interpreter and its machine. The text
+around the tables is written by hand, except for the lines about those two.
 """
 
 import json
@@ -146,7 +145,7 @@ def _row(medians: Mapping[str, float], system: str, workload: Workload) -> Row |
 def _rows(medians: Mapping[str, float], pairs: Sequence[tuple[str, Workload]]) -> list[Row]:
     rows = [row for pair in pairs if (row := _row(medians, *pair))]
     if missing := {system for system, _ in pairs} - {row.system.split()[0] for row in rows}:
-        raise SystemExit(f"docs/benchmarks*.json have no figures of {', '.join(sorted(missing))}")
+        raise SystemExit(f"docs/benchmarks.json has no figures of {', '.join(sorted(missing))}")
     return rows
 
 
@@ -203,8 +202,7 @@ def _chart(sections: Mapping[str, Sequence[Row]]) -> Iterator[str]:
 def pages() -> dict[str, str]:
     """Return the new text of each file, by its path in the repository."""
     run = json.loads((ROOT / "docs/benchmarks.json").read_text("utf-8"))
-    nats_run = json.loads((ROOT / "docs/benchmarks-nats.json").read_text("utf-8"))
-    medians = run["medians"] | nats_run["medians"]
+    medians = run["medians"]
     sections = {
         heading: _rows(
             medians, [(system, workload) for system in systems for workload in workloads]
@@ -213,7 +211,7 @@ def pages() -> dict[str, str]:
     }
     manual = (ROOT / "docs/benchmarks.md").read_text("utf-8")
     manual = _with_line(manual, "Interpreter", run["python"])
-    manual = _with_line(manual, "Machine", f"{nats_run['machine']}; {nats_run['python']}")
+    manual = _with_line(manual, "Machine", run["machine"])
     for heading, rows in sections.items():
         manual = _with_table(manual, heading, [row.cells() for row in rows])
     # Look up each pair separately, so that a missing figure raises an error instead of silently dropping its row.
