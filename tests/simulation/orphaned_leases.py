@@ -4,8 +4,8 @@ If the client has disconnected, has cancelled the wait with ``Forget``, or was t
 node must release the task as soon as it can write again, without waiting for the lease to expire. If the claim has
 succeeded, it must not have leased any task that is missing from its response, not even briefly.
 
-There is one exception. The network may lose or reorder the message that ends a wait, so the leader may still hand a
-task to a claim that has already returned none. That task must only be released (``claim_sharing``).
+There is one exception. The network may lose, reorder or duplicate the messages that begin and end a wait, so the leader
+may still hand a task to a claim that has already found none. That task must only be released (``claim_sharing``).
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim, Tick
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Done, Outcome, TaskRow
 from raftq_cluster.core.tables.idempotency import record_key_of
+from raftq_cluster.service.waiters import found_nothing
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -35,12 +36,15 @@ class OrphanedLeases:
         # The dictionaries are keyed by the sequence number of the waiting claim.
         self._responses: dict[int, Claimed] = {}
         self._handed: dict[int, list[TaskRow]] = {}
-        self._empty_at: dict[int, int] = {}  # the last index of any log, when no task was returned
+        # The index after which a claim that has returned no task may get a handoff: that of its last attempt. If the
+        # node has ended the wait without one, it is the last index of any log at that time.
+        self._empty_at: dict[int, int] = {}
         self._cancelled: set[int] = set()
         waiters: Any = node.service._waiters
         self._waiters = waiters
         self._add, waiters.add = waiters.add, self._watched_add
         self._on_handoff, waiters.on_handoff = waiters.on_handoff, self._watched_handoff
+        self._on_outcome, waiters._on_outcome = waiters._on_outcome, self._watched_outcome
         self._cancel, waiters._end_forgotten_wait = (
             waiters._end_forgotten_wait,
             self._watched_cancel,
@@ -51,6 +55,11 @@ class OrphanedLeases:
             self._cancelled.add(waiter.order)
         self._cancel(waiter)
 
+    def _watched_outcome(self, waiter: Any, index: int, outcome: Outcome) -> None:
+        if waiter.is_ending and found_nothing(outcome):
+            self._empty_at[waiter.order] = index
+        self._on_outcome(waiter, index, outcome)
+
     def _watched_add(
         self, claim: Claim, wait_ms: int, sink: Sink, *rest: Any, **options: Any
     ) -> Callable[..., None]:
@@ -60,7 +69,7 @@ class OrphanedLeases:
             self._delivered.update((row.id, row.version) for row in _tasks_of(outcomes[0]))
             if isinstance(outcomes[0], Claimed) and number not in self._cancelled:
                 self._responses[number] = outcomes[0]
-                if not outcomes[0].tasks:
+                if not outcomes[0].tasks and number not in self._empty_at:
                     self._empty_at[number] = max(
                         node.running._wal.memory.last_index
                         for node in self._node.cluster.nodes.values()
