@@ -24,7 +24,7 @@ def make_stdout_private() -> None:
         return
     if stat.S_ISREG(mode) and mode & 0o077:
         try:
-            os.fchmod(sys.stdout.fileno(), mode & 0o700)
+            os.fchmod(sys.stdout.fileno(), mode & 0o700)  # type: ignore[attr-defined,unused-ignore] # no caller runs on Windows
         except OSError:  # another user has opened it, as with sudo -u
             echo("raftq: other users may read the output file: run chmod 600 on it", err=True)
 
