@@ -5,7 +5,8 @@ process reads, and the durable one that survives a power cut. A ``Loss`` selects
 directory entry is durable only after its directory was synced.
 
 Like the storage layer, it assumes that a sector (512 bytes) is written atomically, and that allocated but unwritten
-bytes read as zeros.
+bytes read as zeros. It also assumes that a file is emptied atomically: ext4 and XFS write the new size to their
+journal before they free the blocks.
 """
 
 import enum
@@ -397,13 +398,14 @@ class VirtualDisk:
         """
         old, new = inode.durable, inode.live
         sizes = (inode.durable_size, inode.live_size)
+        is_emptied = not inode.live_size
         inode.live_size = self.rng.choice(sizes) if unit else inode.durable_size
         inode.live = dict(old)
         for page in sorted(old.keys() | new.keys()) if unit else ():
             if old.get(page) == new.get(page):
                 continue
             for start in range(0, PAGE_BYTES, unit):
-                if self.rng.random() < 0.5:
+                if self.rng.random() < 0.5 and not is_emptied:
                     piece = new.get(page, ZEROS)[start : start + unit]
                     put(inode.live, page * PAGE_BYTES + start, piece)
         cut(inode.live, inode.live_size)

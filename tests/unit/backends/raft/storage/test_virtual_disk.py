@@ -386,3 +386,15 @@ def test_closing_a_file_leaves_another_with_equal_content_open() -> None:
     assert disk.used_bytes() == PAGE_BYTES
     first.close()
     assert disk.used_bytes() == 0
+
+
+@pytest.mark.parametrize("loss", [Loss.ORDERED, Loss.PAGES, Loss.SECTORS])
+def test_power_cut_leaves_an_emptied_file_empty_or_whole(loss: Loss) -> None:
+    data, found = b"x" * (2 * PAGE_BYTES), set()
+    for seed in range(20):
+        disk = new_disk(seed)
+        settled_file(disk, data)
+        disk.open(A).truncate(0)
+        disk.cut_power(loss)
+        found.add(disk.content(A))
+    assert found == {b"", data}
