@@ -266,3 +266,16 @@ def test_free_memory_releases_docs_without_gc() -> None:
         assert (machine.docs.size_bytes, len(machine.keys)) == (0, 0)
     finally:
         gc.enable()
+
+
+def test_dropped_machine_without_tasks_releases_docs_without_gc() -> None:
+    gc.disable()
+    try:
+        table = filled()
+        assert not table.machine.tasks
+        made = {id(each) for each in table.machine.docs.sets()}
+        assert made
+        del table
+        assert not made & {id(item) for item in gc.get_objects() if type(item) is DocSet}
+    finally:
+        gc.enable()
