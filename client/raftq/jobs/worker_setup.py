@@ -30,11 +30,11 @@ from raftq.jobs.definition import (
     log_level_of,
     spec_of,
 )
+from raftq.jobs.deploys.deploy_sync import DeploySync
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.limits.limit import Limit, limit_spec
 from raftq.jobs.resources import open_resource
-from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.wire.documents import MAX_CLAIM_QUEUES

@@ -14,9 +14,9 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import bridge_of
 from raftq.errors import MisuseError
 from raftq.jobs.definition import IN_MEMORY_BLOCKS, InMemory, app_state, spec_of
+from raftq.jobs.deploys.in_code import declare_schedules
+from raftq.jobs.deploys.subscriptions import declare_subscriptions
 from raftq.jobs.limits.limit import limit_spec
-from raftq.jobs.scheduling.in_code import declare_schedules
-from raftq.jobs.scheduling.subscriptions import declare_subscriptions
 from raftq.jobs.worker_setup import WorkerApp, pools_of, worker_of
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue, node_of

@@ -5,7 +5,7 @@ from typing import Any
 
 from raftq import Client
 from raftq.client.sync_client import bridge_of
-from raftq.jobs.scheduling.in_code import send
+from raftq.jobs.deploys.in_code import send
 from raftq.wire.schedule_documents import SetScheduleRequest
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import raftq
-from raftq.jobs.scheduling import declarations
+from raftq.jobs.deploys import declarations
 from raftq.testing.clock import settle
 from raftq.workflows.execution.runner import MAX_CRASHES
 

@@ -12,7 +12,7 @@ from tests.support.in_process.services import ask
 from tests.support.state_machine.task_table import change, claim, configure, modify
 
 from raftq import App
-from raftq.jobs.scheduling.declarations import record_of
+from raftq.jobs.deploys.declarations import record_of
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.jobs import FUNCTION_HEADER
 from raftq_cluster.apis.diagnostics.problems import find_problems

@@ -4,7 +4,7 @@ import pytest
 from tests.support.in_process.shard_pair import client_of, joined_shards
 
 from raftq import Insert
-from raftq.jobs.scheduling.in_code import send
+from raftq.jobs.deploys.in_code import send
 from raftq.wire.schedule_documents import SetScheduleRequest
 from raftq_cluster.apis.jobs import bulk, listing
 from raftq_cluster.apis.verbs import VERBS, call

@@ -11,9 +11,9 @@ from tests.support.client.workers import serving
 
 import raftq
 from raftq import AsyncClient, Overloaded
-from raftq.jobs.scheduling import deploy_sync
-from raftq.jobs.scheduling.declarations import CodeVersions
-from raftq.jobs.scheduling.in_code import send
+from raftq.jobs.deploys import deploy_sync
+from raftq.jobs.deploys.declarations import CodeVersions
+from raftq.jobs.deploys.in_code import send
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.wire.queue_settings import Settings

@@ -1,6 +1,6 @@
 """What a worker's code declares about a function or a shared limit, and the record in which the cluster keeps it. Pure.
 
-:mod:`raftq.jobs.scheduling.deploy_sync` stores the declarations, and explains the versions in a record.
+:mod:`raftq.jobs.deploys.deploy_sync` stores the declarations, and explains the versions in a record.
 """
 
 from dataclasses import dataclass
@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from raftq.jobs.config import DEFAULT_POOL
 from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.jobs.deploys.in_code import schedule_in_code
 from raftq.jobs.limits.limit import Limit, limit_spec
-from raftq.jobs.scheduling.in_code import schedule_in_code
 
 # A worker with older code probes whether any worker still runs the current code. This is the
 # minimum time between two probes for a function, across all workers.

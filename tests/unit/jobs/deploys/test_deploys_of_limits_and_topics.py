@@ -12,13 +12,13 @@ import raftq
 from raftq import InvalidRequest, Overloaded, PermissionDenied, ProtocolError
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.definition import spec_of
-from raftq.jobs.scheduling.declarations import (
+from raftq.jobs.deploys.declarations import (
     MAX_MISSED_PROBES,
     declaration_of,
     declaration_of_limit,
     digest_of,
 )
-from raftq.jobs.scheduling.deploy_sync import CHECK_INTERVAL_S, write_settings
+from raftq.jobs.deploys.deploy_sync import CHECK_INTERVAL_S, write_settings
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings
 from raftq.worker.worker import control_of

@@ -48,10 +48,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.jobs.definition import JobDefinition, spec_of
-from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
-from raftq.jobs.history import warn_about_retention, write_retention
-from raftq.jobs.limits.limit import Limit
-from raftq.jobs.scheduling.declarations import (
+from raftq.jobs.deploys.declarations import (
     BOUNDS,
     NO_VERSIONS,
     CodeVersions,
@@ -60,11 +57,14 @@ from raftq.jobs.scheduling.declarations import (
     declaration_of,
     declaration_of_limit,
 )
-from raftq.jobs.scheduling.in_code import (
+from raftq.jobs.deploys.in_code import (
     declare_schedules,
     delete_removed_schedules,
 )
-from raftq.jobs.scheduling.subscriptions import declare_subscriptions
+from raftq.jobs.deploys.subscriptions import declare_subscriptions
+from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
+from raftq.jobs.history import warn_about_retention, write_retention
+from raftq.jobs.limits.limit import Limit
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
 from raftq.transport.api import WAITS_FOR_CAPACITY
