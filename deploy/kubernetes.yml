@@ -89,7 +89,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: raftq
-          image: raftq:0.2.0 # docker build --tag YOUR_REGISTRY/raftq:0.2.0 .
+          image: raftq:0.3.0 # docker build --tag YOUR_REGISTRY/raftq:0.3.0 .
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

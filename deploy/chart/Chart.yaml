@@ -2,5 +2,5 @@ apiVersion: v2
 name: raftq
 description: A distributed task queue, replicated with Raft or stored in PostgreSQL
 type: application
-version: 0.2.0
-appVersion: 0.2.0
+version: 0.3.0
+appVersion: 0.3.0

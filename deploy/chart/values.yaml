@@ -1,5 +1,5 @@
 # Settings of the chart. docs/deploying.md#kubernetes says how to make the secrets.
-image: raftq:0.2.0 # docker build --tag YOUR_REGISTRY/raftq:0.2.0 .
+image: raftq:0.3.0 # docker build --tag YOUR_REGISTRY/raftq:0.3.0 .
 backend: raft # or postgres; it cannot be changed after the installation
 nodes: 3 # with Raft, 3 tolerate one failure and 5 tolerate two; up to 5 have certificates
 

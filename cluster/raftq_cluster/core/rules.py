@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 FIRST: Final = 1
-NEWEST: Final = 2
+NEWEST: Final = 3
 
 
 class Feature(NamedTuple):

@@ -22,14 +22,14 @@ def upgrade_while_a_node_is_down(operator: Operator, machines: Machines, load: S
     machines.halted.add("raftq-0")
     until(lambda: machines.running == 2, "raftq-0 is down")
     machines.fewest = 2
-    operator.write("image: raftq:0.2.0", "image: raftq:0.2.1")
+    operator.write("image: raftq:0.3.0", "image: raftq:0.3.1")
     operator.apply()
     until(lambda: "deletionTimestamp" in pods()["raftq-2"]["metadata"], "Kubernetes stops raftq-2")
     load.more(CYCLES)
     machines.halted.clear()
     operator.wait()
     images = {pod["spec"]["containers"][0]["image"] for pod in pods().values()}
-    assert images == {"raftq:0.2.1"}, images
+    assert images == {"raftq:0.3.1"}, images
     assert machines.fewest == 2, "the cluster had no majority"
     say("an upgrade waits for a node that is down")
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from tests.support.processes.node import REPOSITORY, child_environment
 
-FIRST_RELEASE: Final = "cf6d57512"  # 0.1.0, for a checkout without release tags
+LATEST_RELEASE: Final = "e944a4ab6"  # 0.2.0, for a checkout without release tags
 _PRINT_FORMAT: Final = "from raftq_cluster.core.rules import NEWEST; print(NEWEST)"
 
 
@@ -21,16 +21,16 @@ class Version(NamedTuple):
     """A version of raftq, whose sources are in ``root``."""
 
     root: Path
-    number: str  # as its nodes report it, such as "0.1.0+earlier"
+    number: str  # as its nodes report it, such as "0.2.0+earlier"
     log_format: int  # the newest that it reads
     env: dict[str, str]  # the variables with which Python imports it
 
 
 def latest_release() -> str:
-    """Return the newest release tag that this commit descends from, or else ``FIRST_RELEASE``."""
+    """Return the newest release tag that this commit descends from, or else ``LATEST_RELEASE``."""
     command = ["git", "describe", "--tags", "--abbrev=0", "--match", "v[0-9]*"]
     described = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    return described.stdout.strip() or FIRST_RELEASE
+    return described.stdout.strip() or LATEST_RELEASE
 
 
 def environment_of(commit: str, folder: Path) -> dict[str, str]:

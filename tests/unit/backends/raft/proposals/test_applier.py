@@ -152,6 +152,7 @@ def test_chain_at_knows_no_entry_before_snapshot(replica):
 
 
 def test_apply_never_lowers_log_format(replica):
+    replica.machine.rules = FIRST
     replica.apply(1, format_command(FIRST + 1))
     replica.apply(2, format_command(FIRST))
     assert replica.machine.rules == FIRST + 1
