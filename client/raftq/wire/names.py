@@ -21,8 +21,6 @@ import re
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
-from raftq.safe_text.printable import truncated
-
 Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
 
 _DEAD_LETTER_SUFFIX: Final = "/err"
@@ -113,8 +111,9 @@ def done_queue(queue: str) -> str:
 
 
 def companion_queue(queue: str, suffix: str) -> str:
-    """Return a name with a suffix. A name that would be too long is truncated first."""
-    return truncated(queue, MAX_QUEUE_BYTES - len(suffix)) + suffix
+    """Return a name with a suffix. A name that would be too long is first cut after a whole character."""
+    kept = queue.encode(errors="replace")[: MAX_QUEUE_BYTES - len(suffix)]
+    return kept.decode(errors="ignore") + suffix
 
 
 @lru_cache(maxsize=1_024)  # the completion of a kept job asks several times
