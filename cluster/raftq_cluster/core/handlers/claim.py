@@ -75,11 +75,18 @@ def _claim_tasks(state: State, claim: op.Claim) -> Claimed:
         row = _lease(state, queue, claim).row()
         rows.append(row)
         size_bytes += _size_bytes(row)
-        if queue.limit is not None:  # the start has changed what the other members may do
-            queues = _claimable_queues(state, claim.queues)
-        elif not queue.claimable_count(state.now_ms):
-            queues.remove(queue)
+        _recount(state, claim, queues, queue)
     return Claimed(tuple(rows))
+
+
+def _recount(
+    state: State, claim: op.Claim, queues: list[Queue], served: Queue, *, keeps_empty: bool = False
+) -> None:
+    """Update the list of a claim's claimable ``queues``, after it has taken tasks from the queue ``served``."""
+    if served.limit is not None:  # the start has changed what the other members of the limit may do
+        queues[:] = _claimable_queues(state, claim.queues)
+    elif not (served.claimable_count(state.now_ms) or keeps_empty):
+        queues.remove(served)
 
 
 def _choose(state: State, queues: list[Queue]) -> Queue:
@@ -106,8 +113,8 @@ def _claim_batches(state: State, claim: op.Claim) -> Outcome:
         else:
             queues.remove(queue)
             continue
-        if queue.limit is not None:
-            queues = _claimable_queues(state, claim.queues)
+        # An empty queue is removed only when it is drawn again. Stored logs depend on the number of random draws.
+        _recount(state, claim, queues, queue, keeps_empty=True)
         taken += rows
         turns_left -= 1
         bytes_left -= sum([_size_bytes(row) for row in rows])
@@ -227,19 +234,25 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
     # - The task stores a schedule. The scheduler never needs to renew a lease.
     if task.last_claimant() != claimant or task.queue.role == "schedules":
         return CLAIMED
-    if task.is_held() or task.shared.started:
-        return ""
-    # The lease has expired, so the task no longer counts as running. Renew the lease only if ``max_running`` and
-    # ``max_running_per_group`` leave a free slot. Tasks that were claimed as one batch share a slot. So the task can
-    # use its batch's slot if other tasks of the batch still have their leases. The same holds for a shared limit.
+    # A task stops counting as running when its lease expires, so a late renewal needs a free slot.
+    is_running = task.is_held() or task.shared.started
+    return "" if is_running or _has_free_slot(task) else CLAIMED
+
+
+def _has_free_slot(task: Task) -> bool:
+    """Return whether the concurrency limits of a task's queue, and those of its shared limit, let the task run."""
     queue = task.queue
     group = task.shared.group
-    members = queue.batches.get(batch_of(task.shared.optional), {})
-    fits = all(
-        (members or it.free_slots() > 0) and (group in members or it.group_free_slots(group) > 0)
-        for it in (queue, queue.limit or queue)
-    )
-    return "" if fits else CLAIMED
+    # The tasks of a batch share one slot in the queue, and one in each of their groups, while any of them is held.
+    held_groups = queue.batches.get(batch_of(task.shared.optional), {})
+    needs_slot = not held_groups
+    needs_group_slot = group not in held_groups
+    for limits in (queue,) if queue.limit is None else (queue, queue.limit):
+        if needs_slot and limits.free_slots() <= 0:
+            return False
+        if needs_group_slot and limits.group_free_slots(group) <= 0:
+            return False
+    return True
 
 
 def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:
@@ -273,8 +286,6 @@ def _claim_by_group(state: State, claim: op.Claim) -> Claimed:
         from_group += 1
         may_go_on = queue.is_limited and queue.running() > running
         group = queue.next_in_batch(row.group, from_group, state.now_ms) if may_go_on else None
-        if queue.limit is not None:
-            queues = _claimable_queues(state, claim.queues)
-        elif group is None and not queue.claimable_count(state.now_ms):
-            queues.remove(queue)
+        if group is None:  # always so under a shared limit
+            _recount(state, claim, queues, queue)
     return Claimed(tuple(rows))
