@@ -87,6 +87,16 @@ def trim_memory() -> None:
     platforms.call_libc("malloc_trim", 0)
 
 
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Remove the tracebacks of an expected error, and of the errors that led to it.
+
+    An error that is stored, such as in a future, is in a cycle if a frame of its traceback refers to that place.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
+
+
 async def wait_any(futures: Iterable[asyncio.Future[Any]], timeout_s: float | None = None) -> None:
     """Wait until one of the futures is done, or the timeout is over. Requests use this instead of ``asyncio.wait``.
 
@@ -96,7 +106,7 @@ async def wait_any(futures: Iterable[asyncio.Future[Any]], timeout_s: float | No
     try:
         await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     except asyncio.CancelledError as cancelled:
-        cancelled.__traceback__ = None
+        drop_tracebacks(cancelled)
         raise
 
 

@@ -1,4 +1,4 @@
-"""Find objects in reference cycles. A node with a large state may never collect them, so they are leaks."""
+"""Find objects in reference cycles. A node with a large state collects them only in a long pause."""
 
 import gc
 from collections.abc import Iterator
@@ -6,8 +6,11 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def no_cyclic_garbage(package: str) -> Iterator[None]:
-    """Fail if the block creates and drops an instance of a package's class that reference counting does not free."""
+def no_cyclic_garbage(package: str = "") -> Iterator[None]:
+    """Fail if the block creates and drops an instance of a package's class that reference counting does not free.
+
+    Without ``package``, an object of any class counts.
+    """
     # Keep all existing objects alive, so that the leftovers of other tests are not reported.
     _earlier = gc.get_objects()
     gc.set_debug(gc.DEBUG_SAVEALL)

@@ -25,26 +25,27 @@ async def gather_responses(
         Refusal: that of a shard. ``invalid`` and ``forbidden`` are raised at once, because the request itself is wrong.
             ``task_not_found`` comes last, because a shard that has failed for another reason may have the task.
     """
-    running = {asyncio.ensure_future(request): shard for shard, request in requests.items()}
+    running = {shard: asyncio.ensure_future(request) for shard, request in requests.items()}
     responses: dict[str, T] = {}
     refusals: list[Refusal] = []
     try:
         while running and not is_enough(responses.values()):
-            await wait_any(running)
-            task = next(task for task in running if task.done())
-            shard = running.pop(task)
+            await wait_any(running.values())
+            shard = next(shard for shard, task in running.items() if task.done())
             try:
-                responses[shard] = task.result()
+                responses[shard] = running.pop(shard).result()
             except Refusal as refusal:
                 if refusal.code in ("invalid", "forbidden"):
                     raise
                 refusals.append(refusal)
+        if not refusals or is_enough(responses.values()) or (is_partial and responses):
+            return {shard: responses[shard] for shard in requests if shard in responses}
+        raise min(refusals, key=lambda refusal: refusal.code == "task_not_found")
     finally:
-        for task in running:
-            task.cancel()
-    if not refusals or is_enough(responses.values()) or (is_partial and responses):
-        return {shard: responses[shard] for shard in requests if shard in responses}
-    raise next((refusal for refusal in refusals if refusal.code != "task_not_found"), refusals[0])
+        while running:
+            running.popitem()[1].cancel()
+        # The traceback of a refusal refers to this frame, so the frame must not keep one; see ``process_memory``.
+        refusals.clear()
 
 
 def has_all(ids: Collection[str], lists: Iterable[Iterable[Any]]) -> bool:

@@ -6,6 +6,7 @@ aiohttp parses requests and sends responses. This module knows nothing about rou
 - Error responses in the form of problem documents (JSON).
 - Counting the connection's buffers against the node's memory limits.
 - Handing a connection that begins with HTTP/2 over to gRPC.
+- Breaking the reference cycles that aiohttp leaves behind after errors; see ``process_memory``.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from aiohttp import StreamReader, http_exceptions, web
 from aiohttp.http import RawRequestMessage
 
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.process_memory import drop_tracebacks
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.limits import (
     MAX_HEADER_BYTES,
@@ -151,10 +153,7 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Release the connection's slot and memory reservations. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
-        # The body and this connection refer to each other. Break that cycle, because a node with a large state runs no
-        # full garbage collections (see ``process_memory``).
-        self._body = None
-        self.body_memory.release()
+        self._release_body()
         self.response_memory.release()
         self._buffer_memory.release()
         self._limits.unregister(self)
@@ -171,8 +170,18 @@ class Connection(web.RequestHandler):
         elif self.state == REFUSED:
             return
         super().data_received(data)
-        if self.state == BUSY:
-            self._fail_body_if_malformed()
+        # ``_messages`` is aiohttp's queue of ``(message, body)``. A message that is not a request is a parser error.
+        if self._messages and not isinstance(message := self._messages[-1][0], RawRequestMessage):
+            drop_tracebacks(message.exc)
+            self._fail_unfinished_body()
+
+    async def start(self) -> None:
+        """Serve the connection's requests. When aiohttp's loop is cancelled, its frame refers to its own task."""
+        try:
+            await super().start()
+        except asyncio.CancelledError as cancelled:
+            drop_tracebacks(cancelled)
+            raise
 
     def resume_reading(self, resume_parser: bool = True) -> None:
         """Resume only if paused. aiohttp calls this twice for each body, and would run its parser on no bytes."""
@@ -239,11 +248,17 @@ class Connection(web.RequestHandler):
             self._quotas.anonymous_budget.charge_request()
         self.state = IDLE
         self._has_responded = True
-        self._body = None
         self._unsent_bytes = 0
-        self.body_memory.release()
+        self._release_body()
         self.response_memory.release()
         self.deadline = self._now_s() + self._limits.timeouts.idle_s
+
+    def _release_body(self) -> None:
+        """Forget the request's body, which refers to this connection, and keeps the error that its reader got."""
+        if self._body is not None:
+            drop_tracebacks(self._body.exception())
+            self._body = None
+        self.body_memory.release()
 
     def end(self) -> None:
         """Close the connection because the node is stopping: now if it is idle, otherwise after its response."""
@@ -295,23 +310,22 @@ class Connection(web.RequestHandler):
         del request, status, message
         self.request_ended()
         if isinstance(exc, ConnectionError):
-            # The client is gone. Re-raise, so that aiohttp closes the connection without sending a response.
-            raise exc
+            # Close first, so that this response is not sent. If the error were raised again, aiohttp would keep it in
+            # a cycle.
+            self.force_close()
+            return web.Response()
         response = self._responses.problem(_refusal_for_error(exc))
         response.force_close()
         return response
 
-    def _fail_body_if_malformed(self) -> None:
-        """Fail the read of the current body if its framing is malformed.
+    def _fail_unfinished_body(self) -> None:
+        """Fail the read of the current body after a parser error.
 
         aiohttp reports a parser error only after the current request has been handled. Without this check, the
         request's handler would keep waiting for the rest of the body.
         """
         body = self._body
-        if body is None or body.is_eof() or not self._messages:
-            return
-        # ``_messages`` is aiohttp's queue of ``(message, body)``. A message that is not a request is a parser error.
-        if not isinstance(self._messages[-1][0], RawRequestMessage):
+        if body is not None and not body.is_eof():
             body.set_exception(web.RequestPayloadError())
             body.feed_eof()  # so that aiohttp does not wait for the rest of the body
 

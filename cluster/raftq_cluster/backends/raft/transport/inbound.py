@@ -173,7 +173,7 @@ class InboundConnection(asyncio.Protocol):
             signer.open(signed_frame)
         except PeerError as error:
             self._refuse(error)
-            why = _SHARD_MISMATCH if hello.purpose == SHARD else error
+            why = _SHARD_MISMATCH if hello.purpose == SHARD else str(error)
             raise PeerError(f"{why} (it says that it is node {hello.node_id})") from None
         self._signer = signer
         self._accept_or_refuse(hello)
