@@ -7,7 +7,8 @@ from typing import Final
 from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.worker.leases.blocked_loop import CHECKS_PER_LEASE
-from raftq.worker.leases.leases import MAX_BATCH, RENEW_LATEST
+from raftq.worker.leases.lease import RENEW_LATEST
+from raftq.worker.leases.requests import MAX_BATCH
 from raftq.worker.shared_state import Claim, SharedState
 
 _log: Final = logging.getLogger("raftq.supervisor")

@@ -23,7 +23,7 @@ from raftq.supervisor.policy import (
     overrun_grace_s,
 )
 from raftq.supervisor.states import IDLE, WAITING, Health, Phase, phase_of
-from raftq.worker.leases.leases import GIL_ADVICE
+from raftq.worker.leases.table import GIL_ADVICE
 from raftq.worker.shared_state import Death, Limit, SharedState
 
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).

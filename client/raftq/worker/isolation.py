@@ -81,7 +81,7 @@ class Isolation:
         text = "%d consecutive leases of task %s of %s have expired: it runs alone in this process"
         _log.warning(text, task.expired_leases, task.id, task.queue)
         if any(run is not suspect and not run.allows_next_claim for run in self._slots.runs):
-            await leases.write_expired_leases(lease, task.expired_leases - 1)
+            await leases.writer.write_expired_leases(lease, task.expired_leases - 1)
         if not await self._wait_for_other_runs(suspect):
             text = "other tasks are still running after %g s, so task %s has to run later"
             _log.warning(text, self._max_wait_s, task.id)
@@ -89,11 +89,11 @@ class Isolation:
             self._max_wait_s *= 2
             return False
         if suspect.is_suspect():
-            await leases.write_expired_leases(lease, task.expired_leases)
+            await leases.writer.write_expired_leases(lease, task.expired_leases)
             # That write has updated ``task.modified``. Give the handler the updated task, because handlers use that
             # field as their start time.
             lease.context.task = lease.task
-        await leases.wait_unless_fresh(lease, fraction=1)
+        await leases.table.wait_unless_fresh(lease, fraction=1)
         return True
 
     async def _wait_for_other_runs(self, suspect: TaskRun) -> bool:

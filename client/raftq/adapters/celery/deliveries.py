@@ -20,7 +20,8 @@ from raftq.model.tasks import Change, Modification, Target, Task
 from raftq.wire.durations import Duration
 from raftq.wire.names import dead_letter_queue
 from raftq.worker.leases.blocked_loop import FallbackRenewer
-from raftq.worker.leases.leases import Lease, LeaseRenewer
+from raftq.worker.leases.lease import Lease
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
 
@@ -48,11 +49,11 @@ class Deliveries:
             return second
 
         self._commits = Committer(client, client.clock, WorkerStats())
-        self._leases = LeaseRenewer(client, lease_s, client.clock, WorkerStats())
+        self._leases = LeaseKeeper(client, lease_s, client.clock, WorkerStats())
         self._held: dict[str, Lease] = {}
         self._settling: dict[str, asyncio.Task[None]] = {}  # by tag
         self._renewing = asyncio.create_task(self._renew_forever())
-        fallback = FallbackRenewer(self._leases, lease_s, open_as_claimant, _BLOCKED_ADVICE)
+        fallback = FallbackRenewer(self._leases.table, lease_s, open_as_claimant, _BLOCKED_ADVICE)
         self._renewing.add_done_callback(lambda _: fallback.stop())
 
     def __len__(self) -> int:
@@ -73,9 +74,9 @@ class Deliveries:
         claimed = {self.hold(task, sent_s): task for task in tasks}
         for tag in list(claimed):
             lease = self._held[tag]
-            await self._leases.wait_unless_fresh(lease)
+            await self._leases.table.wait_unless_fresh(lease)
             if lease.end_reason:
-                self._leases.drop(lease)
+                self._leases.table.drop(lease)
                 del self._held[tag], claimed[tag]
         return claimed
 
@@ -86,7 +87,7 @@ class Deliveries:
         delivery cannot settle the second one.
         """
         tag = f"{task.id}@{task.version}"
-        lease = self._held[tag] = self._leases.hold(task, claimed_s)
+        lease = self._held[tag] = self._leases.table.hold(task, claimed_s)
         lease.is_commit_repeatable = True
         return tag
 
@@ -141,7 +142,7 @@ class Deliveries:
     async def _commit(self, lease: Lease, change: Callable[[Task], Change] | None) -> None:
         """Stop renewing a task, then apply ``change`` to its latest version. Without ``change``, delete the task."""
         outcome = asyncio.Queue[Exception | None]()
-        await self._leases.pin(lease)
+        await self._leases.table.pin(lease)
         while True:
             task = lease.task
             parts = (
@@ -150,10 +151,10 @@ class Deliveries:
             self._commits.submit(parts, outcome.put_nowait)
             if not isinstance(error := await outcome.get(), DependencyError):
                 break
-            await self._leases.pin(lease)
+            await self._leases.table.pin(lease)
             if lease.task.version == task.version:  # otherwise the thread has renewed the task
                 break
-        self._leases.drop(lease)
+        self._leases.table.drop(lease)
         if isinstance(error, DependencyError):
             _log.warning(
                 "task %s was lost before it was settled, and may run again: %s", task.id, error

@@ -1,7 +1,7 @@
 """Renew leases in a thread while a handler blocks the event loop.
 
-:mod:`raftq.worker.leases.leases` renews them at all other times. Under gevent and eventlet, any greenlet can block the
-event loop, so this module always uses a native thread.
+:mod:`raftq.worker.leases.renewals` renews them at all other times. Under gevent and eventlet, any greenlet can block
+the event loop, so this module always uses a native thread.
 """
 
 import asyncio
@@ -16,7 +16,9 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError
 from raftq.model.tasks import Task
 from raftq.worker.leases import os_threads
-from raftq.worker.leases.leases import RETRY, Lease, LeaseRenewer
+from raftq.worker.leases.lease import Lease
+from raftq.worker.leases.requests import RETRY
+from raftq.worker.leases.table import LeaseTable
 
 CHECKS_PER_LEASE: Final = 8
 # The event loop normally renews a lease when half of it is over. If a lease is still not renewed after this fraction of
@@ -36,7 +38,7 @@ class FallbackRenewer:
 
     def __init__(
         self,
-        leases: LeaseRenewer,
+        leases: LeaseTable,
         lease_s: float,
         open_client: Callable[[], AsyncClient],
         advice: str = ADVICE,

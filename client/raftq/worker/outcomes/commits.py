@@ -7,7 +7,7 @@ If a merged request is refused, each commit is sent separately, so that no task 
 commits are never merged, because merging could change their outcome: those that write docs, depend on other tasks, post
 to an inbox, or insert a task with a key.
 
-Large requests are queued and sent in the background (``LeaseRenewer.upload``), so small requests can overtake them.
+Large requests are queued and sent in the background (``UploadQueue.upload``), so small requests can overtake them.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from raftq.model.tasks import Change, Delete, Modification, Target, Task
 from raftq.transport.api import UPLOAD_MODE, WAITS_FOR_CAPACITY, UploadMode, UploadNeeded
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
-from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.outcomes.completions import Operations, with_versions
 from raftq.worker.stats import WorkerStats
 
@@ -78,7 +78,7 @@ class Committer:
         client: AsyncClient,
         clock: Clock,
         stats: WorkerStats,
-        leases: LeaseRenewer | None = None,
+        leases: LeaseKeeper | None = None,
     ) -> None:
         self._leases = leases
         self._client = client
@@ -211,7 +211,7 @@ class Committer:
         named = {(part.id, part.version) for part in (*modification.changes, *modification.deletes)}
         was_cancelled = {
             lease: lease.is_cancelled
-            for lease in self._leases
+            for lease in self._leases.table
             if (lease.task.id, lease.task.version) in named and not lease.is_idle()
         }
 
@@ -232,7 +232,7 @@ class Committer:
             self._uploads.remove(appended)
             self._conclude(commits, renewed, error)
 
-        await self._leases.upload(list(was_cancelled), size_bytes, send)
+        await self._leases.uploads.upload(list(was_cancelled), size_bytes, send)
 
     def _conclude(
         self, commits: Sequence[_Commit], modification: Modification, error: Exception | None

@@ -77,7 +77,7 @@ class Run:
     def __init__(self, services, network, task):
         self._services, self._network = services, network
         self._leases = services.leases
-        (self.lease,) = [lease for lease in self._leases if lease.context.task is task]
+        (self.lease,) = [lease for lease in self._leases.table if lease.context.task is task]
         self.result = asyncio.get_running_loop().create_future()
         self.requests = []
         # What the node must have in the end.
@@ -95,7 +95,7 @@ class Run:
 
     def write_count(self):
         self.expired_leases = 5
-        self._start(self._leases.write_expired_leases(self.lease, 5))
+        self._start(self._leases.writer.write_expired_leases(self.lease, 5))
 
     def write_with_journal(self):
         async def commit(change):
@@ -104,7 +104,7 @@ class Run:
             return await outcome.get()
 
         self.progress = {"progress": "in the journal"}
-        self._start(self._leases.write_with(self.lease.context.task, self.progress, commit))
+        self._start(self._leases.writer.write_with(self.lease.context.task, self.progress, commit))
 
     def write_with_journal_and_cancel(self):
         self.write_with_journal()
@@ -117,11 +117,11 @@ class Run:
 
         async def renew(taken):
             renewed = await fallback._renew(taken) if taken else []
-            self._leases.end_fallback(taken, renewed)
-            self._leases.resume_after_fallback()
+            self._leases.table.end_fallback(taken, renewed)
+            self._leases.table.resume_after_fallback()
 
-        fallback = FallbackRenewer(self._leases, LEASE_MS / 1_000, open_client)
-        self._start(renew(self._leases.begin_fallback(0)))
+        fallback = FallbackRenewer(self._leases.table, LEASE_MS / 1_000, open_client)
+        self._start(renew(self._leases.table.begin_fallback(0)))
 
     def commit(self, padding=""):
         if not self.result.done():

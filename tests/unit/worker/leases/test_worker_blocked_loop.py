@@ -14,7 +14,7 @@ from tests.support.client.workers import WAIT_TIMEOUT_S, until
 from raftq import App, AsyncClient, Insert, Task, Unavailable, Worker
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.leases import blocked_loop
-from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
 
 LEASE_MS = 400
@@ -78,17 +78,17 @@ async def test_commit_waits_for_fallback_renewal_and_uses_its_version():
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
         await clock.advance(LEASE_MS)
-        taken = leases.begin_fallback(5 / 8)
+        taken = leases.table.begin_fallback(5 / 8)
         assert taken == [lease]
-        pinning = asyncio.create_task(leases.pin(lease))
+        pinning = asyncio.create_task(leases.table.pin(lease))
         await clock.advance(1)
         assert not pinning.done()
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
-        leases.end_fallback(taken, newer)
-        leases.resume_after_fallback()
+        leases.table.end_fallback(taken, newer)
+        leases.table.resume_after_fallback()
         await until(pinning.done)
         assert lease.task == newer[0]
-        assert leases.begin_fallback(0) == []
+        assert leases.table.begin_fallback(0) == []
 
 
 @pytest.mark.asyncio
@@ -97,11 +97,11 @@ async def test_end_fallback_takes_lease_expiry_from_cluster():
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
-        taken = leases.begin_fallback(0)
+        taken = leases.table.begin_fallback(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
         clock.jump(LEASE_MS)  # before the thread has read the response
-        leases.end_fallback(taken, newer)
-        assert leases.overdue(1) == [lease]
+        leases.table.end_fallback(taken, newer)
+        assert leases.table.overdue(1) == [lease]
 
 
 @pytest.mark.asyncio
@@ -110,11 +110,11 @@ async def test_renewal_ignores_loss_caused_by_concurrent_fallback():
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
-        taken = leases.begin_fallback(0)
+        taken = leases.table.begin_fallback(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
-        renewing = asyncio.create_task(leases._renew([lease]))
+        renewing = asyncio.create_task(leases.renewer.renew([lease]))
         await until(renewing.done)
-        leases.end_fallback(taken, newer)
+        leases.table.end_fallback(taken, newer)
         assert lease.end_reason is None
         assert lease.task == newer[0]
 
@@ -136,12 +136,12 @@ async def test_fallback_renewer_wakes_commit_that_waits_for_it(
         queue.fail_next("renew", error)
     clock.jump(LEASE_MS * 3 // 4)
     # The first time, the event loop has just renewed the lease itself. The thread must go on.
-    begin = Mock(wraps=leases.begin_fallback, side_effect=chain([[]], repeat(DEFAULT)))
-    monkeypatch.setattr(leases, "begin_fallback", begin)
+    begin = Mock(wraps=leases.table.begin_fallback, side_effect=chain([[]], repeat(DEFAULT)))
+    monkeypatch.setattr(leases.table, "begin_fallback", begin)
     monkeypatch.setattr(blocked_loop, "CHECKS_PER_LEASE", 60_000)
-    fallback = blocked_loop.FallbackRenewer(leases, 60, open_client)
+    fallback = blocked_loop.FallbackRenewer(leases.table, 60, open_client)
     assert has_begun.wait(WAIT_TIMEOUT_S)  # blocks the event loop
-    pinning = asyncio.create_task(leases.pin(lease))
+    pinning = asyncio.create_task(leases.table.pin(lease))
     await clock.advance(0)
     fallback.stop()
     is_pinned.set()
@@ -155,18 +155,18 @@ async def test_fallback_renewer_renews_version_and_value_that_loop_has_not_read(
 ):
     leases, lease = await held_lease(client, clock)
     await client.modify(changes=[lease.task.change(value="written")])
-    fallback = blocked_loop.FallbackRenewer(leases, 60, lambda: queue.async_client("me"))
+    fallback = blocked_loop.FallbackRenewer(leases.table, 60, lambda: queue.async_client("me"))
     fallback.stop()
     (task,) = await fallback._renew([lease])
     assert (task.version, task.value, task.at - task.modified) == (3, "written", 60_000)
 
 
 async def held_lease(client: AsyncClient, clock: ManualClock):
-    """Claim a task, and hold its lease in a renewer that does not run."""
+    """Claim a task, and hold its lease in a keeper that does not run."""
     await client.put("q")
-    leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, WorkerStats())
+    leases = LeaseKeeper(client, LEASE_MS / 1_000, clock, WorkerStats())
     (task,) = await client.claim("q", lease=LEASE_MS / 1_000)
-    return leases, leases.hold(task)
+    return leases, leases.table.hold(task)
 
 
 UNDER_GEVENT = """

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from tests.support.client.workers import Held, serving, until
 
 from raftq import DependencyError, Insert, Modification, PermissionDenied, Target, Worker
-from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import control_of
 
@@ -16,9 +16,9 @@ pytestmark = pytest.mark.asyncio
 
 async def held_lease(client, clock):
     await client.put("q")
-    leases = LeaseRenewer(client, 30, clock, WorkerStats())
+    leases = LeaseKeeper(client, 30, clock, WorkerStats())
     (task,) = await client.claim("q")
-    return leases, leases.hold(task)
+    return leases, leases.table.hold(task)
 
 
 async def test_late_run_commits_nothing_after_another_worker_has_finished(client, other, clock):
@@ -40,25 +40,25 @@ async def test_late_run_commits_nothing_after_another_worker_has_finished(client
 async def test_end_of_an_old_run_leaves_the_lease_of_the_new_claim(client, clock):
     leases, old = await held_lease(client, clock)
     await clock.advance(31_000)
-    new = leases.hold(*await client.claim("q"))
-    leases.drop(old)
-    assert (list(leases), old.end_reason) == ([new], "lost")
-    leases.drop(new)
-    assert list(leases) == []
+    new = leases.table.hold(*await client.claim("q"))
+    leases.table.drop(old)
+    assert (list(leases.table), old.end_reason) == ([new], "lost")
+    leases.table.drop(new)
+    assert list(leases.table) == []
 
 
 async def test_commit_cannot_pin_a_lease_that_the_fallback_thread_renews(client, clock):
     leases, lease = await held_lease(client, clock)
-    assert leases.begin_fallback(0) == [lease]
-    assert not leases.try_pin(lease)
+    assert leases.table.begin_fallback(0) == [lease]
+    assert not leases.table.try_pin(lease)
 
 
 async def test_late_response_of_the_fallback_thread_does_not_lower_the_version(client, clock):
     leases, lease = await held_lease(client, clock)
-    taken = leases.begin_fallback(0)
+    taken = leases.table.begin_fallback(0)
     renewed = (await client.renew([lease.task])).renewed
     lease.task = newest = (await client.renew(renewed)).renewed[0]
-    leases.end_fallback(taken, renewed)
+    leases.table.end_fallback(taken, renewed)
     assert lease.task.version == newest.version
 
 
@@ -66,10 +66,10 @@ async def test_progress_of_a_handler_keeps_the_count_of_expired_leases(client, o
     await client.put("q")
     await other.claim("q", lease=1)
     await clock.advance(2_000)
-    leases = LeaseRenewer(client, 30, clock, WorkerStats())
-    lease = leases.hold(*await client.claim("q"))
+    leases = LeaseKeeper(client, 30, clock, WorkerStats())
+    lease = leases.table.hold(*await client.claim("q"))
     lease.context.change_value("half done")
-    await asyncio.wait_for(leases._write([lease]), 10)
+    await asyncio.wait_for(leases.writer._write([lease]), 10)
     assert [(it.value, it.expired_leases) for it in await client.tasks("q")] == [("half done", 1)]
 
 
@@ -78,14 +78,14 @@ async def test_read_again_loses_task_that_another_client_has_released(client, ot
     lease.follows_changes = True
     await clock.advance(31_000)
     await other.modify(changes=[lease.task.change(queue="done")])
-    await leases.read_again([lease])
+    await leases.requests.read_again([lease])
     assert lease.end_reason == "lost"
 
 
 async def test_write_expired_leases_loses_lease_without_permission(client, clock, queue):
     leases, lease = await held_lease(client, clock)
     queue.fail_next("modify", PermissionDenied("no"))
-    await leases.write_expired_leases(lease, 1)
+    await leases.writer.write_expired_leases(lease, 1)
     assert lease.end_reason == "lost"
 
 
@@ -109,19 +109,19 @@ async def test_write_with_returns_whether_it_was_applied(client, clock, event, i
         await client.renew([lease.task])
     if event == "deletion":
         await client.modify(deletes=[lease.task])
-    assert await leases.write_with(lease.task, {"progress": 1}, commit) == is_stored
+    assert await leases.writer.write_with(lease.task, {"progress": 1}, commit) == is_stored
     assert lease.has_unwritten() != is_stored
     lease.end("lost")
-    assert not await leases.write_with(lease.task, {"progress": 2}, commit)
+    assert not await leases.writer.write_with(lease.task, {"progress": 2}, commit)
 
 
 async def test_refused_value_does_not_keep_another_from_being_written(client, clock):
     leases, bad = await held_lease(client, clock)
     await client.put("q")
-    good = leases.hold(*await client.claim("q"))
+    good = leases.table.hold(*await client.claim("q"))
     bad.context.change_value(object())
     good.context.change_value("written")
-    await leases._write([bad, good])
+    await leases.writer._write([bad, good])
     assert (await client.task(good.task.id)).value == "written"
 
 
@@ -129,9 +129,9 @@ async def test_lease_without_a_run_is_lost_after_any_change_or_cancellation(clie
     """The Celery transport holds such leases."""
     leases, changed = await held_lease(client, clock)
     await client.renew([changed.task])
-    await leases.read_again([changed])
+    await leases.requests.read_again([changed])
     assert changed.end_reason == "lost"
-    cancelled = leases.hold(changed.task)
+    cancelled = leases.table.hold(changed.task)
     cancelled.task = replace(cancelled.task, cancelled=True)
     cancelled.check_cancelled()
     assert cancelled.end_reason == "lost"
@@ -179,5 +179,5 @@ async def test_write_of_a_job_keeps_the_lease_after_another_change(client, clock
     lease.follows_changes = True
     await client.renew([lease.task])
     lease.context.change_value("half done")
-    await leases._write([lease])
+    await leases.writer._write([lease])
     assert (lease.end_reason, lease.task.version) == (None, 2)

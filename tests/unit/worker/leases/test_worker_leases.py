@@ -7,7 +7,7 @@ from tests.support.client.workers import Held, serving, until
 
 import raftq
 from raftq import AsyncClient, Insert, Modification, Worker
-from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import control_of
 
@@ -283,15 +283,15 @@ async def test_renewal_resumes_after_rejected_commit_despite_longer_lease(
 async def test_renewal_is_immediate_after_unsuccessful_fallback(client, clock):
     await client.put_many([Insert("short"), Insert("long")])
     counts = WorkerStats()
-    leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
-    leases.hold(*await client.claim("long", lease="10m"))
-    leases.hold(*await client.claim("short", lease=LEASE_MS / 1_000))
+    leases = LeaseKeeper(client, LEASE_MS / 1_000, clock, counts)
+    leases.table.hold(*await client.claim("long", lease="10m"))
+    leases.table.hold(*await client.claim("short", lease=LEASE_MS / 1_000))
     await clock.advance(4_000)
-    taken = leases.begin_fallback(5 / 8)
+    taken = leases.table.begin_fallback(5 / 8)
     renewing = asyncio.create_task(leases.run())
     await clock.advance(0)  # the loop now sleeps until the long lease is due
-    leases.end_fallback(taken, renewed=[])
-    leases.resume_after_fallback()
+    leases.table.end_fallback(taken, renewed=[])
+    leases.table.resume_after_fallback()
     await clock.advance(0)
     renewing.cancel()
     await asyncio.wait({renewing})
@@ -385,9 +385,9 @@ async def test_renewal_is_not_blocked_by_other_shard_being_down(client, clock):
     client.renew = as_the_router
     await client.put_many([Insert("up"), Insert("down")])
     counts = WorkerStats()
-    leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
+    leases = LeaseKeeper(client, LEASE_MS / 1_000, clock, counts)
     for name in ("up", "down"):
-        leases.hold(*await client.claim(name, lease=LEASE_MS / 1_000))
+        leases.table.hold(*await client.claim(name, lease=LEASE_MS / 1_000))
     renewing = asyncio.create_task(leases.run())
     await clock.advance(LEASE_MS + 100)
     renewing.cancel()

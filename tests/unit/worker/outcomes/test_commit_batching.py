@@ -12,7 +12,7 @@ from raftq.model.docs import DocInsert
 from raftq.model.tasks import Change, Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.transport.api import UPLOAD_MODE, WAITS_FOR_CAPACITY, UploadNeeded
-from raftq.worker.leases.leases import LeaseRenewer
+from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.outcomes import commits
 from raftq.worker.outcomes.commits import Committer
 from raftq.worker.stats import WorkerStats
@@ -211,7 +211,7 @@ async def test_committer_keeps_change_behind_large_append(
         applied.append("append" if appends else "change")
 
     client, stats = AsyncMock(modify=modify), WorkerStats()
-    committer = Committer(client, clock, stats, LeaseRenewer(client, 30, clock, stats))
+    committer = Committer(client, clock, stats, LeaseKeeper(client, 30, clock, stats))
     committer.submit(Modification(appends=[Append("flow", 1, 0, 1)]), lambda _: None)
     await clock.advance(1_000)
     committer.submit(Modification(changes=[Change(id=changed, version=1)]), lambda _: None)
@@ -264,7 +264,7 @@ async def test_committer_sends_each_commit_once_in_requests_of_limited_size(
         sent.append(deletes)
 
     client, stats = AsyncMock(modify=modify), WorkerStats()
-    committer = Committer(client, clock, stats, LeaseRenewer(client, 30, clock, stats))
+    committer = Committer(client, clock, stats, LeaseKeeper(client, 30, clock, stats))
     first, *others = targets = [Target(str(number), 1) for number in range(len(sizes_mib))]
     await asyncio.gather(
         *[commit(committer, it) for it in (Modification(deletes=[first]), *others)]
