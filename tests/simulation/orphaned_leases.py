@@ -90,7 +90,7 @@ class OrphanedLeases:
         for row in _tasks_of(outcome):
             if (row.id, row.version) not in self._delivered:
                 self._node.cluster.coverage.counts["tasks handed to a claim that did not wait"] += 1
-                self._process.create_task(self._expect_release(number, claim, row))
+                self._process.create_task(self._expect_release(claim, row))
 
     def _expect_one_effect(self, number: int) -> None:
         response = self._responses.get(number)
@@ -105,10 +105,7 @@ class OrphanedLeases:
                     f"a claim at {self._process.name} has leased {row.id}, which its response lacks"
                 )
 
-    async def _expect_release(self, number: int, claim: Claim, row: TaskRow) -> None:
-        # While the client still waits, the response may bring it the task.
-        while (waiter := self._waiters._by_order.get(number)) and waiter.sink:
-            await asyncio.sleep(PAUSE_S)
+    async def _expect_release(self, claim: Claim, row: TaskRow) -> None:
         writes = 0
         while writes < WRITES:
             await asyncio.sleep(PAUSE_S)
