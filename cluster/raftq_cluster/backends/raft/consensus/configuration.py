@@ -78,7 +78,9 @@ class ClusterView(NamedTuple):
     is_leader: bool  # this node is the leader and has committed an entry of its term
     is_config_committed: bool  # the current member list is committed
     live: frozenset[str]  # peers that have replied within an election timeout
-    caught_up: frozenset[str]  # peers whose match index has reached the commit index
+    caught_up: frozenset[
+        str
+    ]  # peers whose match index has reached a commit index of the last second
 
 
 def find(members: Iterable[Member], node_id: str) -> Member | None:

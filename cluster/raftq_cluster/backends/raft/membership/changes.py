@@ -95,6 +95,7 @@ class MembershipChanges:
         self._monotonic = monotonic
         self._decode = msgspec.msgpack.Decoder(ChangeRequest).decode
         self._address_update: asyncio.Task[None] | None = None
+        self._commit_at_last_tick: int | None = None  # None if this node did not lead then
         rpc.serve(_RPC_NAME, self._on_request)
 
     def close(self) -> None:
@@ -106,11 +107,15 @@ class MembershipChanges:
 
     def tick(self) -> None:
         """Correct this node's address in the member list, and on the leader promote learners that have caught up."""
-        engine = self._engine
-        if not engine.is_established_leader:
+        if self._engine.is_established_leader:
+            self._append_automatic_change()
+            self._commit_at_last_tick = self._engine.raft.commit_index
+        else:
             self._report_new_address()
-            return
-        if engine.config_index > engine.raft.commit_index:
+            self._commit_at_last_tick = None
+
+    def _append_automatic_change(self) -> None:
+        if self._engine.config_index > self._engine.raft.commit_index:
             return  # the previous change is not committed yet
         for change in self._automatic_changes():
             if isinstance(self._try_append(change), _Appended):
@@ -309,13 +314,15 @@ class MembershipChanges:
         consensus = self._engine.consensus
         others = consensus.peers()
         commit = engine.raft.commit_index
+        # Under steady writes, a distant node never has the newest entry. It need only keep up (thesis, 4.2.1).
+        recent_commit = self._commit_at_last_tick or commit
         return configuration.ClusterView(
             me=self._member.id,
             is_leader=engine.is_established_leader,
             is_config_committed=engine.config_index <= commit,
             live=frozenset(other for other in others if consensus.is_recently_active(other)),
             caught_up=frozenset(
-                other for other in others if consensus.match_index(other) >= commit
+                other for other in others if consensus.match_index(other) >= recent_commit
             ),
         )
 

@@ -11,6 +11,7 @@ from tests.support.virtual.engine_group import EngineGroup
 from raftq_cluster.backends.raft.engine.rpc import PeerRpc, RpcError
 from raftq_cluster.backends.raft.log_entries import Member, config_command
 from raftq_cluster.backends.raft.membership import changes
+from raftq_cluster.core.operations import Tick
 from raftq_cluster.core.rules import NEWEST
 
 pytestmark = pytest.mark.asyncio
@@ -93,6 +94,33 @@ async def test_learner_is_promoted_only_when_it_has_caught_up(three: EngineGroup
     three.add("n4")
     await three.pass_s(0.5)
     membership.tick()
+    assert "n4" in engine.consensus.voters
+
+
+async def test_learner_is_promoted_under_steady_writes_if_it_lags_by_less_than_a_tick(
+    three: EngineGroup,
+) -> None:
+    engine = three["n1"].engine
+    learner = Member("n4", "n4:1", False, "b-n4", is_joining=True)
+    engine.append_config(config_command((*three.members, learner)))
+    three.add("n4")
+    await three.pass_s(0.5)
+    membership = changes.MembershipChanges(
+        engine, PeerRpc(engine), mock.Mock(), three.members[0], lambda: 0.0
+    )
+    three.hold("n4", "n1")
+
+    async def write_and_tick() -> None:
+        three.submit("n1", Tick())
+        await three.settle()
+        assert engine.consensus.match_index("n4") < engine.raft.commit_index
+        membership.tick()
+
+    await write_and_tick()
+    await write_and_tick()
+    assert "n4" not in engine.consensus.voters
+    await three.deliver("n4", "n1")
+    await write_and_tick()
     assert "n4" in engine.consensus.voters
 
 
