@@ -12,7 +12,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftq_cluster.backends.api import Sink
 from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
+from raftq_cluster.backends.late_claims import without_late_claims
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
 from raftq_cluster.backends.raft.checks.divergence import (
@@ -73,6 +75,7 @@ from raftq_cluster.backends.values.source import Loaded
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Tick
+from raftq_cluster.core.outcomes import Outcome
 
 _log: Final = logging.getLogger(__name__)
 
@@ -218,7 +221,7 @@ class RaftNode:
             files.store, self._machine, env.in_thread, self._fetch_values
         )
         self.values = ValueLoader(self.value_reader, self.applier.announce_claimable)
-        self.applier.call_sink = self.values.call_sink
+        self.applier.call_sink = self._call_sink
         serve_values(self.rpc, self.value_reader, self._machine)
         self._spiller = Spiller(
             files.store,
@@ -228,6 +231,9 @@ class RaftNode:
             pause=self.engine.pause_applying,
             fail=self.engine.fail,
         )
+
+    def _call_sink(self, sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
+        self.values.call_sink(without_late_claims(sink, self.engine.now_ms), index, outcomes)
 
     def _machine(self) -> Machine:
         return self.applier.machine
