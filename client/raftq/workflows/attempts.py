@@ -169,7 +169,7 @@ class _StepState(RunState):
 
 def name_of_attempt(command: Command) -> str:
     """Return the label for a step's current attempt, as it appears in the workflow's error message."""
-    return f"step {command.number} (attempt {command.failures + 1})"
+    return f"step {command.number} (attempt {command.tries.failures + 1})"
 
 
 class Attempt:
@@ -193,7 +193,7 @@ class Attempt:
         self._output = output
         self._step: StepCall = command.action
         self._variables = self._step.variables
-        self._failures = command.failures
+        self._failures = command.tries.failures
         self._has_undo = command.undo is not None
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # set while a thread runs the function
@@ -223,9 +223,7 @@ class Attempt:
             self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
             task = environment.context.task
             self._shared = environment.services.shared
-            which = (
-                f"attempt {command.failures + 1} of step {command.number} has blocked its worker"
-            )
+            which = f"attempt {command.tries.failures + 1} of step {command.number} has blocked its worker"
             self._limit = Limit(task.id, task.claims, timeout_s, "step", which)
             if which in task.err:
                 # The task's error shows that this attempt has run before, and blocked its worker until the supervisor
@@ -317,11 +315,11 @@ class Attempt:
         command = self._command
         active_run.set(self)
         # Make log records show the attempt number of the step, rather than that of the workflow.
-        running_task.set(replace(task, attempt=command.failures))
+        running_task.set(replace(task, attempt=command.tries.failures))
         running_step.set(
             CurrentStep(
                 command.key,
-                command.failures,
+                command.tries.failures,
                 command.row.name,
                 task.id,
                 task.group,
@@ -554,5 +552,5 @@ class Attempt:
             command = self._command
             # A logging filter may raise an exception. Log in a callback, so that the attempt ends even then.
             self._loop.call_soon(
-                log_failed_step, task, command.row.name, error, command.failures + 1, pause_ms
+                log_failed_step, task, command.row.name, error, command.tries.failures + 1, pause_ms
             )

@@ -13,7 +13,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +38,15 @@ INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")  # the commands that insert a
 Decode: TypeAlias = Callable[[Any, Any, Memo, Source], Any]
 
 
+class Tries(NamedTuple):
+    """How the earlier attempts of a step have ended."""
+
+    failures: int = 0
+    crashes: int = 0
+    last_error: str = ""
+    snooze_reason: str = ""
+
+
 class Command(OrderedFuture):
     """The future of a step, timer or child that the workflow's body has asked for.
 
@@ -56,9 +65,7 @@ class Command(OrderedFuture):
     known_result: tuple[msgspec.Raw, Any] | None = None
     # For a timer, the time at which it fires. For a step, the time of its next attempt.
     at = 0
-    failures = 0
-    last_error = snooze_reason = ""
-    crashes = 0
+    tries = Tries()
     must_stop = False
     # The node's error, if the node has refused to insert this child. Reset to None once the error is in the journal.
     refusal: wire.StoredError | None = None
@@ -353,18 +360,21 @@ class Commands:
 
     def on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]
-        command.failures += bool(retry.error)
-        command.last_error = retry.error or command.last_error
-        command.snooze_reason = retry.snooze_reason
+        command.tries = command.tries._replace(
+            failures=command.tries.failures + bool(retry.error),
+            last_error=retry.error or command.tries.last_error,
+            snooze_reason=retry.snooze_reason,
+        )
         command.at = self.loop.now_ms + retry.pause_ms
 
     def on_requeued(self, requeued: wire.Requeued) -> None:
         command = self.open[requeued.number]
-        command.failures = 0
+        command.tries = command.tries._replace(failures=0)
         command.at = self.loop.now_ms
 
     def on_crashed(self, crashed: wire.Crashed) -> None:
-        self.open[crashed.number].crashes += 1
+        command = self.open[crashed.number]
+        command.tries = command.tries._replace(crashes=command.tries.crashes + 1)
 
     def redo(self) -> None:
         """Make the open steps and children pending again, so that a requeue or a fork repeats them."""
@@ -372,7 +382,8 @@ class Commands:
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
             command.resumes = command.row.child if command.kind == "workflow" else ""
-            command.number = command.failures = command.crashes = command.at = 0
+            command.number = command.at = 0
+            command.tries = command.tries._replace(failures=0, crashes=0)
             if not command.done():
                 self.pending[command] = None
                 command.must_stop = False

@@ -91,7 +91,8 @@ async def key_takeover(
     read = partial(client.tasks, insert.queue, key=insert.key)
     for old in await through_outages(client, read) if insert.key else ():
         is_obsolete = (
-            old.parent in machine.predecessors or old.id in machine.failures.failed_children()
+            old.parent in machine.lineage.predecessors
+            or old.id in machine.failures.failed_children()
         )
         if is_obsolete and old.queue == done_queue(insert.queue):
             return old.change(queue=old.queue, at=old.at)

@@ -87,7 +87,7 @@ class Endings:
             waits.problem = self._problem("deadlocked", DEADLOCKED, now_ms)
             latest = now_ms + DEADLOCK_PAUSE_MS
         at = min(waits.until or latest, latest)
-        failures = sum(step.failures for step in status.failing_steps(machine))
+        failures = sum(step.tries.failures for step in status.failing_steps(machine))
         change = self._task.change(
             delay=None if at > now_ms else 0,
             at=at if at > now_ms else None,

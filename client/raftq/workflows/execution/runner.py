@@ -286,7 +286,7 @@ class Runner:
         if self._machine.commands.fork_point.is_passed:
             forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
-        elif self._machine.id != self._task.id:
+        elif self._machine.lineage.id != self._task.id:
             self._events.append(TimedEvent(0, wire.Resumed(self._task.id)))
         for event in status.retry_events(self._machine, self._task, self._journal.last_status):
             self._events.append(TimedEvent(0, event))
@@ -307,9 +307,9 @@ class Runner:
         # is left, fail every step that has crashed before, so that the workflow can still run its undos.
         is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
         for command in steps if suspect is None or is_last_chance else [suspect]:
-            crashes = command.crashes + 1
+            crashes = command.tries.crashes + 1
             event: wire.Event = wire.Crashed(command.number)
-            if crashes >= MAX_CRASHES or (is_last_chance and command.crashes):
+            if crashes >= MAX_CRASHES or (is_last_chance and command.tries.crashes):
                 error = RuntimeError(f"{crashes} leases expired during {command.row.name}")
                 event = wire.Failed(command.number, store_error(error))
             self._events.append(TimedEvent(0, event))
@@ -325,7 +325,7 @@ class Runner:
         Among several suspects, choose the one that was due first, so that successive claims agree on the step.
         """
         suspects = [
-            step for step in self._due_steps(now_ms) if step.crashes >= SUSPECT_EXPIRED_LEASES
+            step for step in self._due_steps(now_ms) if step.tries.crashes >= SUSPECT_EXPIRED_LEASES
         ]
         return min(suspects, key=lambda step: (step.at, step.number), default=None)
 
@@ -554,7 +554,7 @@ class Runner:
         return (
             self._task.expired_leases >= SUSPECT_EXPIRED_LEASES
             and not (self._attempts or self._events)
-            and not any(command.crashes for command in self._machine.commands.open.values())
+            and not any(command.tries.crashes for command in self._machine.commands.open.values())
         )
 
     def _postponed_steps(self) -> list[Command]:

@@ -29,7 +29,7 @@ _MAX_DROPPED: Final = 3
 
 def failing_steps(machine: WorkflowMachine) -> list[Command]:
     """Return the unfinished steps that have failed at least once."""
-    return [command for command in machine.commands.open.values() if command.failures]
+    return [command for command in machine.commands.open.values() if command.tries.failures]
 
 
 def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Waits:
@@ -39,7 +39,9 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
     """
     commands = machine.commands.open.values()
     counts = machine.commands.children
-    steps = [command for command in commands if command.kind == "step" and not command.failures]
+    steps = [
+        command for command in commands if command.kind == "step" and not command.tries.failures
+    ]
     running = (
         step.row.name[-_MAX_NAME_CHARS:] for step in steps if not is_held or step.at <= now_ms
     )
@@ -56,7 +58,7 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],
         snooze_reason=""
         if is_held
-        else next(filter(None, (step.snooze_reason for step in steps)), ""),
+        else next(filter(None, (step.tries.snooze_reason for step in steps)), ""),
         refused=machine.signals.backlog.flooded(),
         postponed=list(machine.signals.postponed.since_ms)[:_MAX_DROPPED],
     )
@@ -65,9 +67,9 @@ def waits_of(machine: WorkflowMachine, now_ms: int, *, is_held: bool) -> wire.Wa
     if (total := counts.total()) > 1:
         waits.children_total = total
         waits.children_done, waits.children_failed = counts.done, counts.failed
-    if step := max(failing_steps(machine), key=lambda step: step.failures, default=None):
+    if step := max(failing_steps(machine), key=lambda step: step.tries.failures, default=None):
         name = step.row.name[-_MAX_NAME_CHARS:]
-        waits.failing = wire.FailingStep(name, step.failures, step.last_error, step.at)
+        waits.failing = wire.FailingStep(name, step.tries.failures, step.tries.last_error, step.at)
     waits.phase = _phase_of(machine)
     if 0 < (since := blocked_at(machine, waits.phase)) <= now_ms:
         waits.problem = _blocked_reason(machine, since)
