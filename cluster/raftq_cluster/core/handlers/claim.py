@@ -28,7 +28,7 @@ from raftq_cluster.core.tables.claim_order.groups import Group
 from raftq_cluster.core.tables.idempotency import record_key_of
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import lifecycle
+from raftq_cluster.core.transitions import contents, lifecycle, placement
 
 # This limit keeps a claim's response within one network frame. A claim stops taking tasks once their total size reaches
 # the limit. A claim of docs is refused if the docs exceed the limit.
@@ -259,10 +259,10 @@ def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:
     """Renew a task's lease, which may already have expired. The caller has checked that the task is unchanged."""
     if task.queue.has_lease_bounds:
         lease_ms = task.queue.effective.clamp_lease_ms(lease_ms)
-    state.take_out(task)
+    placement.take_out(state, task)
     task.version += 1
-    state.set_modified(task)
-    state.hold(task, lease_ms)
+    contents.set_modified(state, task)
+    placement.hold(state, task, lease_ms)
     state.events.append(Event(RENEWED, task.queue.name, task.id, task.version, claimant))
     return task.row()
 

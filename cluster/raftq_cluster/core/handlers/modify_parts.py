@@ -76,11 +76,14 @@ from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of, work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import (
+    contents,
     dependencies,
     endings,
     job_history,
     lifecycle,
     owned_logs,
+    placement,
+    queue_controls,
     stored_values,
 )
 
@@ -192,7 +195,7 @@ def apply_options(state: State, changes: Sequence[op.Change]) -> None:
         if options.snooze:
             pauses.snooze(state, task, change.ms, options)
         if options.cancel and not task.has_ended():
-            state.set_cancelled(task, options.cancel, change.reason_code or "cancelled")
+            contents.set_cancelled(state, task, options.cancel, change.reason_code or "cancelled")
 
 
 def commit_change(state: State, change: op.Change, claimant: str) -> None:
@@ -220,7 +223,7 @@ def end_with_stream(state: State, task: Task, claimant: str, result: bytes = b""
     commit_change(state, change, claimant)
     # The change above has stored the result in the task. Do not keep it there: the result of a delete request is not
     # charged to any quota, and may be truncated.
-    state.set_fields(task, result=b"")
+    contents.set_fields(state, task, result=b"")
     endings.free_key(state, task)
 
 
@@ -307,8 +310,8 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
     place = _place_after(state, task, row, options)
 
     # Remove the task from the indexes. ``take_out`` comes first, as it copies the old task for snapshots in progress.
-    state.take_out(task, ends_run=is_moved or not row.claimant)
-    state.uncount_contents(task)
+    placement.take_out(state, task, ends_run=is_moved or not row.claimant)
+    contents.uncount_contents(state, task)
     if task.shared.after and not row.after:
         dependencies.drop_links(state, task)
 
@@ -322,12 +325,12 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
     # Add the task to the indexes again, with its new fields.
     if is_moved:
         lifecycle.enter_queue(state, task, row.queue)
-    state.count_contents(task)
+    contents.count_contents(state, task)
     if has_new_value:
         stored_values.offer_value(state, task)
     if options.job_header or options.result:
         stored_values.offer_side_values(state, task, old_optional)
-    state.place(task)
+    placement.place(state, task)
     if not task.has_ended():
         if options.status is not None:
             owned_logs.set_status(state, task, options.status)
@@ -387,14 +390,15 @@ def _place_after_move(state: State, task: Task, queue: str, *, is_delayed: bool)
         if is_done_queue(queue):
             return place or state.now_ms
     is_requeued = task.is_dead_lettered() or task.has_ended()
-    if is_delayed or (is_requeued and not state.settings_of(queue).is_sequential):
+    if is_delayed or (is_requeued and not queue_controls.settings_of(state, queue).is_sequential):
         return 0
     return place
 
 
 def _is_from_sequential_queue(state: State, task: Task) -> bool:
     origin = task.shared.origin
-    return (state.settings_of(origin) if origin else task.queue.effective).is_sequential
+    settings = queue_controls.settings_of(state, origin) if origin else task.queue.effective
+    return settings.is_sequential
 
 
 def _event(task: Task, row: TaskRow, operation: op.Modify, now_ms: int) -> Event:

@@ -5,12 +5,13 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import LINK_BYTES, Failure
 from raftq_cluster.core.tables.store.overhead import BLOCKED_BYTES
 from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.transitions import contents
 
 
 def add_links(state: State, task: Task) -> None:
     """Register a task as a dependent of the tasks that it waits for."""
     state.links.add(task)
-    state.count_bytes(task, LINK_BYTES * len(task.shared.after or ()))
+    contents.count_bytes(state, task, LINK_BYTES * len(task.shared.after or ()))
     state.overhead.size_bytes += BLOCKED_BYTES if task.shared.after else 0
 
 
@@ -22,7 +23,7 @@ def drop_links(state: State, task: Task) -> None:
     after, task.shared.after = task.shared.after or (), None
     for id_ in after:
         state.links.remove(id_, task)
-    state.count_bytes(task, -LINK_BYTES * len(after))
+    contents.count_bytes(state, task, -LINK_BYTES * len(after))
     state.overhead.size_bytes -= BLOCKED_BYTES if after else 0
 
 
@@ -38,7 +39,7 @@ def relink(state: State, task: Task, old_id: str, new_id: str) -> None:
     state.links.remove(old_id, task)
     del after[old_id]
     if new_id in after:
-        state.count_bytes(task, -LINK_BYTES)
+        contents.count_bytes(state, task, -LINK_BYTES)
     after[new_id] = None
     state.links.add(task)
 

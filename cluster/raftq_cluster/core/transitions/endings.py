@@ -9,7 +9,7 @@ from raftq_cluster.core.tables.indexes.job_links import Failure, need_name
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
-from raftq_cluster.core.transitions import owned_logs
+from raftq_cluster.core.transitions import contents, owned_logs, placement
 
 # A child task's error text is cut to this length in the message to its parent.
 MAX_OUTCOME_CHARS: Final = 4_000
@@ -109,10 +109,10 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
         text = (has_error and child.shared.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
     if child.has_ended():  # a child that is being deleted needs no update
         frees_key = not has_succeeded and fields.key != ""
-        state.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
+        contents.set_fields(state, child, parent_stamp=0, replaced=fields.replaced or frees_key)
         can_resume = code == "failed" and child.shared.kind == WORKFLOW
         if can_resume and parent is not None and not parent.has_ended():
-            state.set_fields(child, resumed_by=_run_of(state, parent))
+            contents.set_fields(state, child, resumed_by=_run_of(state, parent))
     if parent is not None:  # an ended parent gets the outcome too, because it can be requeued
         owned_logs.post(
             state,
@@ -124,7 +124,7 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
 def free_key(state: State, task: Task) -> None:
     """Release the key of an ended task, so that a new task can use it."""
     if key_of(task.shared.optional):
-        state.set_fields(task, replaced=True)
+        contents.set_fields(state, task, replaced=True)
 
 
 def postpone_collection(state: State, task: Task) -> bool:
@@ -145,9 +145,9 @@ def postpone_collection(state: State, task: Task) -> bool:
     if not (task.has_ended() and until_ms > state.now_ms):
         return False
     free_key(state, task)
-    state.uncount_contents(task)
+    contents.uncount_contents(state, task)
     task.at = until_ms
     task.work = work_of(task.row()._replace(claimant=""), task.work.place)
-    state.count_contents(task)
-    state.add_waiting(task)
+    contents.count_contents(state, task)
+    placement.add_waiting(state, task)
     return True

@@ -4,6 +4,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task_fields import work_of
+from raftq_cluster.core.transitions import contents
 
 
 def in_other_queues(state: State, operation: op.Modify) -> set[str]:
@@ -41,6 +42,6 @@ def store_shown_claimants(state: State, outcome: Modified) -> None:
     for row in outcome.inserted:
         if row.claimant:
             task = state.tasks[row.id]
-            state.uncount_contents(task)
+            contents.uncount_contents(state, task)
             task.work = work_of(row, task.work.place)
-            state.count_contents(task)
+            contents.count_contents(state, task)

@@ -12,7 +12,7 @@ from raftq_cluster.core.handlers.guards import authorization
 from raftq_cluster.core.outcomes import Outcome, Refused, Settled, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import lifecycle, owned_logs
+from raftq_cluster.core.transitions import contents, lifecycle, owned_logs, placement
 
 _NO_SUCH_TASK: Final = Refused("task_not_found", "no dequeued task of this queue has this id")
 
@@ -52,7 +52,7 @@ def _touch(state: State, task: Task) -> Outcome:
 
 
 def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
-    state.take_out(task, ends_run=True)
+    placement.take_out(state, task, ends_run=True)
     owned_logs.end_suspension(state, task)
     task.version += 1
     if delay_ms:
@@ -67,8 +67,8 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     work.claimant = ""
     # A nack shows that the worker has survived the task, so reset the count of suspected crashes.
     work.expired_leases = 0
-    state.set_modified(task)
-    state.place(task)
+    contents.set_modified(state, task)
+    placement.place(state, task)
     if cancellation.must_end(state, task):
         modify_parts.end_cancelled(state, task)
     return task.row()

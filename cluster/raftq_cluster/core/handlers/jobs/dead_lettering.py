@@ -15,6 +15,7 @@ from raftq_cluster.core.events import EXPIRED, first_line
 from raftq_cluster.core.handlers import modify_parts
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.transitions import queue_controls
 
 
 def _is_last_lease(state: State, task: Task) -> bool:
@@ -36,7 +37,7 @@ def dead_letter_expired(state: State) -> None:
     # Refresh the queues' cached settings first, because a changed ``max_expired_leases`` may not have reached them yet.
     if state.pending_patterns:
         for task in expired:
-            state.update_settings(task.queue)
+            queue_controls.update_settings(state, task.queue)
     for task in [task for task in expired if _is_last_lease(state, task)]:
         destination = dead_letter_queue(task.queue.name)
         change = op.Change(

@@ -21,7 +21,13 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.functions import kept_for_ms
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import lifecycle, owned_logs
+from raftq_cluster.core.transitions import (
+    contents,
+    lifecycle,
+    owned_logs,
+    placement,
+    queue_controls,
+)
 
 # How many tasks one log entry may expire (about 10 ms of work). Each insert in the entry raises the limit by one,
 # so that tasks can expire as fast as clients insert them.
@@ -47,7 +53,7 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
     for queue in queues:
         # Changed settings reach the queues gradually. Update this queue now, in case it has just been paused.
         if state.pending_patterns:
-            state.update_settings(queue)
+            queue_controls.update_settings(state, queue)
         share = 0 if queue.paused else limit // len(queues)
         too_old = queue.expiry.past_retention(state.now_ms, share)
         for task in too_old:
@@ -73,13 +79,13 @@ def _expire(state: State, task: Task, reason: str) -> None:
     if reason == EXPIRY_REASON and state.has_journal(task):
         # This workflow has already started, and only looks unclaimed because a requeue has reset its claim count.
         # Expiring it would skip its undo steps, so remove its deadline instead.
-        state.take_out(task)
-        state.set_fields(task, expires_ms=0)
-        state.place(task)
+        placement.take_out(state, task)
+        contents.set_fields(state, task, expires_ms=0)
+        placement.place(state, task)
         return
     keep_ms = kept_for_ms(state.docs.functions, task.queue.name, task.shared.optional)
     event = len(state.events)
-    state.set_cancelled(task, reason, "expired")
+    contents.set_cancelled(state, task, reason, "expired")
     if keep_ms:
         finished_queue = done_queue(task.queue.name)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)

@@ -37,7 +37,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS, need_name
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of
-from raftq_cluster.core.transitions import dependencies, endings
+from raftq_cluster.core.transitions import contents, dependencies, endings
 
 _TOO_MANY: Final = Refused(
     "too_large",
@@ -124,7 +124,7 @@ def add_needs(
         ]
         if names:
             task = state.tasks[insert.id]
-            state.set_fields(task, needs="".join(names))
+            contents.set_fields(state, task, needs="".join(names))
             state.links.count_needs(task, 1)
 
 

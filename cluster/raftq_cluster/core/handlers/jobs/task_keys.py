@@ -52,7 +52,7 @@ from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import STRICT
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import dependencies, lifecycle
+from raftq_cluster.core.transitions import contents, dependencies, lifecycle, placement
 
 _CHANGED_AND_REPLACED: Final = Refused(
     "invalid", "a task cannot be changed and replaced in the same modification"
@@ -271,7 +271,7 @@ def _running_before(state: State, insert: op.Insert, followed: Task | None) -> l
 def release_keys(state: State, keys: Plan) -> None:
     """Mark the old tasks as replaced, which frees their keys. Call this before the new tasks are inserted."""
     for old in (*keys.replaced.values(), *keys.freed.values()):
-        state.set_fields(old, replaced=True)
+        contents.set_fields(state, old, replaced=True)
 
 
 def retire(state: State, operation: op.Modify, keys: Plan) -> None:
@@ -287,7 +287,7 @@ def retire(state: State, operation: op.Modify, keys: Plan) -> None:
             budget -= _pass_on_dependents(state, old, new)
     for old in stopped_by(keys):
         # Set a reason even if the task is deleted next, because its remaining dependents are told why it ended.
-        state.set_fields(old, cancelled=REPLACED, reason_code="replaced")
+        contents.set_fields(state, old, cancelled=REPLACED, reason_code="replaced")
         if old.id in state.logs:
             end_cancelled(state, old)
             continue
@@ -299,7 +299,7 @@ def retire(state: State, operation: op.Modify, keys: Plan) -> None:
     for position, old in keys.replaced.items():
         new = state.tasks[operation.inserts[position].id]
         if _takes_place(state, old, new):
-            state.reorder(new, old.current_place(state.now_ms), old.seq)
+            placement.reorder(state, new, old.current_place(state.now_ms), old.seq)
 
 
 def _takes_place(state: State, old: Task, new: Task) -> bool:

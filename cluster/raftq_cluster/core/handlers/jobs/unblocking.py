@@ -34,7 +34,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.store.overhead import BLOCKED_BYTES
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import dependencies
+from raftq_cluster.core.transitions import contents, dependencies, placement
 
 # One log entry may remove only a limited number of dependency links. A removal that cancels the dependent task counts
 # as this many removals, because the task must also be moved to another queue.
@@ -107,7 +107,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     _keep_place_in_sequence(state, id_, task)
     state.links.remove(id_, task)
     del after[id_]
-    state.count_bytes(task, -LINK_BYTES)
+    contents.count_bytes(state, task, -LINK_BYTES)
     if not after:
         task.shared.after = None
         state.overhead.size_bytes -= BLOCKED_BYTES
@@ -134,7 +134,7 @@ def _keep_place_in_sequence(state: State, ended_id: str, task: Task) -> None:
             # This is a chain: ``task`` depends on ``ended``, which itself needs the result of a third task. The third
             # task may be anywhere in this queue. To be sure that ``task`` comes later, put it at the end of the queue.
             place = max(place, state.now_ms)
-    state.set_place(task, place)
+    contents.set_place(state, task, place)
 
 
 def unblock(state: State, task: Task) -> None:
@@ -146,16 +146,16 @@ def unblock(state: State, task: Task) -> None:
             return
         fields = OptionalFields(*task.shared.optional)
         if fields.after_needs:
-            state.set_fields(task, after_needs="")
+            contents.set_fields(state, task, after_needs="")
         if fields.due_by and not task.work.claims:
             at = min(at, max(fields.due_by, state.now_ms))
     # ``take_out`` copies the task for snapshots in progress, so no ``state.save`` is needed. It also adds the task to
     # ``state.touched``, for the hash with which replicas detect divergence.
-    state.take_out(task)
+    placement.take_out(state, task)
     task.at = at
     due_ms = task.at if task.at > state.now_ms else 0
     state.events.append(Event(RELEASED, task.queue.name, task.id, task.version, "", due_ms))
-    state.place(task)
+    placement.place(state, task)
 
 
 def unblocked_at_ms(blocked_at_ms: int, now_ms: int) -> int:

@@ -46,7 +46,7 @@ def lease_batch(
     # shards.
     state.seq += 1
     # Give each member a copy of its ``SharedFields`` that has the batch's id. Most members share one such object, so
-    # copy each distinct object only once. That is much faster than ``State.set_fields`` (``scripts/bench batches``).
+    # copy each distinct object only once. That is much faster than ``contents.set_fields`` (``scripts/bench batches``).
     copies: dict[SharedFields, tuple[SharedFields, int]] = {}  # old fields -> (copy, added bytes)
     for task in members:
         if task.shared not in copies:

@@ -23,6 +23,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key, rate_of
 from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.transitions import queue_controls
 
 
 def available_tokens(state: State, queue: Queue, group: str) -> int:
@@ -81,7 +82,7 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
     else:
         state.rate_limits.throttled.remove(key)
     queue_name, _, group = key.partition(" ")
-    state.touch_limit(queue_name, group)
+    queue_controls.touch_limit(state, queue_name, group)
     queue = state.queues.get(queue_name)
     if queue is not None:
         state.save_queue(queue)

@@ -24,6 +24,7 @@ from raftq_cluster.core.permissions import ADMIN, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.pauses import MAX_PREFIX_PAUSES
 from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.transitions import queue_controls
 
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("max_paused_groups", MAX_PREFIX_PAUSES)
@@ -50,11 +51,11 @@ def pause_group(state: State, operation: op.PauseGroup) -> Outcome:
         if not state.pauses.has_room_for_all(new):
             return _TOO_MANY
         for pause in new:
-            state.add_pause(pause)
+            queue_controls.add_pause(state, pause)
     else:
         for name in selected(operation, state.pauses.by_queue):
             while (old := state.pauses.blocking(name, operation.group)) is not None:
-                state.remove_pause(old)
+                queue_controls.remove_pause(state, old)
     # This event has no task.
     state.events.append(Event(CONFIGURED, queue, "", 0, operation.claimant))
     return _DONE
@@ -114,7 +115,7 @@ def snooze(state: State, task: Task, ms: int, options: op.ChangeOptions) -> None
     if new is not None and ms > 0:
         old = state.pauses.get(new.queue, new.group, is_snooze=True)
         if old is None or old.until < new.until:
-            state.add_pause(new)
+            queue_controls.add_pause(state, new)
 
 
 def holds(state: State, task: Task, options: op.ChangeOptions) -> bool:
@@ -146,10 +147,10 @@ def end_queue_snoozes(state: State, pattern: str) -> None:
     """End the queue-wide snoozes of the queues that match a pattern, because an operator has resumed them."""
     for queue in expanded(pattern, state.pauses.by_queue):
         if (old := state.pauses.get(queue, None, is_snooze=True)) is not None:
-            state.remove_pause(old)
+            queue_controls.remove_pause(state, old)
 
 
 def end_due(state: State, limit: int) -> None:
     """End up to ``limit`` pauses and snoozes whose time has passed."""
     for pause in state.pauses.due(state.now_ms, limit):
-        state.remove_pause(pause)
+        queue_controls.remove_pause(state, pause)

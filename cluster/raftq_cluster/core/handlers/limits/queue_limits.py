@@ -6,7 +6,7 @@ handout uses one rate token, and the queue gets new tokens at even intervals. Bo
 The claim operation checks these limits itself. But a client could bypass them with a ``Modify`` operation that gives a
 task a new lease, or a lease in another queue. Such a task is called *newly held*, and this module applies the same
 limits to it. A started workflow that stays in its queue is exempt, because the limits were checked when it started
-(``State.note_workflow_start``).
+(``placement.note_workflow_start``).
 
 ``max_tasks`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
 """
@@ -21,6 +21,7 @@ from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, Ta
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.transitions import queue_controls
 
 
 class _Budget:
@@ -63,7 +64,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
         fits = [budgets[name, it].charge(needs_token) for it in (None, group)]
         # Only a claim can wait for its turn at a shared limit. So a change can only resume an expired lease there.
         if needs_token:
-            fits.append(not state.settings_of(name).uses)
+            fits.append(not queue_controls.settings_of(state, name).uses)
         elif (limit := task.queue.limit) is not None:
             for it, slots in ((None, limit.free_slots()), (group, limit.group_free_slots(group))):
                 budget = shared_budgets.setdefault((limit.name, it), _Budget(slots, 0))
@@ -125,7 +126,7 @@ def _existing_or_new_queue(state: State, name: str) -> Queue:
     """Return the named queue. If it does not exist, return a temporary queue with the settings that it would get."""
     queue = state.queues.get(name)
     if queue is None:
-        queue = Queue(name, made_by_taskq=False, effective=state.settings_of(name))
+        queue = Queue(name, made_by_taskq=False, effective=queue_controls.settings_of(state, name))
         queue.set_plans(state.settings.plans.of_queue(name))
         queue.empty_at_us = state.rate_limits.empty_at_us(name)
     return queue

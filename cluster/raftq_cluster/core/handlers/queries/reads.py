@@ -48,7 +48,7 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_state import state_of
-from raftq_cluster.core.transitions import endings
+from raftq_cluster.core.transitions import endings, queue_controls
 
 # A query scans this many queues or errors before it yields to other work (1 to 2 ms).
 MAX_SCANNED: Final = 5_000
@@ -523,7 +523,7 @@ def _settings(state: State, _query: queries.AllSettings, _: int) -> list[Setting
 
 
 def _queue_settings(state: State, query: queries.QueueSettings, _: int) -> list[SettingsRow]:
-    return [state.settings_of(query.queue)]
+    return [queue_controls.settings_of(state, query.queue)]
 
 
 def _time(state: State, _query: queries.Time, now_ms: int) -> int:

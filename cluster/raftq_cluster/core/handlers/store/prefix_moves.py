@@ -42,7 +42,7 @@ from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.store import prefixes
 from raftq_cluster.core.tables.store.prefixes import PrefixRow
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import lifecycle
+from raftq_cluster.core.transitions import lifecycle, queue_controls
 
 # The most tasks or docs of a moved prefix that one log entry deletes (a few milliseconds of work).
 MAX_DROPPED: Final = 500
@@ -194,9 +194,9 @@ def drop_some(state: State) -> None:
     if _drop_tasks(state, prefix) or _drop_docs(state, prefix):
         return
     for pause in state.pauses.of_prefix(prefix):
-        state.remove_pause(pause)
+        queue_controls.remove_pause(state, pause)
     for plan in state.settings.plans.of_prefix(prefix):
-        state.set_plan(Plan(plan.queue, plan.group))
+        queue_controls.set_plan(state, Plan(plan.queue, plan.group))
     for setting in state.settings.rows():
         if prefix_of(setting.pattern) == prefix:
             state.settings.put(SettingsRow(setting.pattern), state.rules)
@@ -233,7 +233,7 @@ def _drop_docs(state: State, prefix: str) -> bool:
     remaining = MAX_DROPPED
     while remaining > 0 and (names := namespaces_of(state, prefix, 1)):
         remaining -= state.docs.evict(names[0], remaining)
-    state.update_redeclared()
+    queue_controls.update_redeclared(state)
     return remaining < MAX_DROPPED
 
 

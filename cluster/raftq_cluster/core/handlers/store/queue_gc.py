@@ -21,7 +21,7 @@ from raftq_cluster.core.queries import Collectable, Collectables
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import Lock
 from raftq_cluster.core.tables.indexes.gc_index import rotating_slice
-from raftq_cluster.core.transitions import lifecycle
+from raftq_cluster.core.transitions import lifecycle, queue_controls
 
 _NOTHING: Final = Collected(0)
 
@@ -48,7 +48,7 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
         return _NOTHING
     for id_ in existing:
         state.docs.delete_doc(doc_set, id_)
-    state.update_redeclared()
+    queue_controls.update_redeclared(state)
     version = doc_set.lock.version + 1
     state.docs.put_lock(
         operation.namespace, operation.key, Lock(version, claimant="", at=now_ms, modified=now_ms)

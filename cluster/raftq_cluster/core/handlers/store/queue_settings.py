@@ -32,6 +32,7 @@ from raftq_cluster.core.tables.settings import (
     is_sqs_queue,
     max_patterns,
 )
+from raftq_cluster.core.transitions import queue_controls
 
 # One log entry updates the cached settings of at most this many queues, which takes a few milliseconds.
 MAX_UPDATED: Final = 500
@@ -119,7 +120,7 @@ def configure_group(state: State, operation: op.ConfigureGroup) -> Outcome:
         )
         if not state.settings.plans.has_room_for(plan):
             return _TOO_MANY_PLANS
-        state.set_plan(plan)
+        queue_controls.set_plan(state, plan)
         if plan.rate != old.rate:
             group_rates.reevaluate(state, group_key(name, group))
         if name in state.queues:
@@ -134,7 +135,7 @@ def apply_to_queues(state: State, pattern: str) -> None:
     if pattern.endswith("*"):
         state.pending_patterns[pattern] = _FROM_THE_START
     elif pattern in state.queues:
-        state.update_settings(state.queues[pattern])
+        queue_controls.update_settings(state, state.queues[pattern])
 
 
 def notify_all(state: State) -> None:
@@ -153,7 +154,7 @@ def update_pending(state: State) -> None:
         prefix = pattern.removesuffix("*")
         names = list(islice(state.queues.beginning_with(prefix, next_name), remaining + 1))
         for name in names[:remaining]:
-            state.update_settings(state.queues[name])
+            queue_controls.update_settings(state, state.queues[name])
             if pattern == _NOTIFY_ALL:
                 state.notify_waiters(state.queues[name])
         if len(names) > remaining:
@@ -172,9 +173,9 @@ def update_named(state: State, part: Any) -> None:
         task = state.tasks.get(part)
         queue = state.queues.get(part)
         if task is not None:
-            state.update_settings(task.queue)
+            queue_controls.update_settings(state, task.queue)
         if queue is not None:
-            state.update_settings(queue)
+            queue_controls.update_settings(state, queue)
     elif isinstance(part, Frozen):
         update_named(state, astuple(part))
     elif isinstance(part, tuple | list):
@@ -188,5 +189,6 @@ def current_stats(state: State, queue: Queue) -> QueueStats:
     if not state.pending_patterns:
         return stats
     # The settings in ``stats`` may be outdated. Replace them with those of a temporary, newly configured queue.
-    new = Queue(queue.name, queue.made_by_taskq, state.settings_of(queue.name)).stats()
+    settings = queue_controls.settings_of(state, queue.name)
+    new = Queue(queue.name, queue.made_by_taskq, settings).stats()
     return stats._replace(**{name: getattr(new, name) for name in _SETTINGS_IN_STATS})

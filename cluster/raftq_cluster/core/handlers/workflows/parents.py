@@ -23,7 +23,7 @@ from raftq_cluster.core.handlers import cancellation
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task import Task
-from raftq_cluster.core.transitions import endings
+from raftq_cluster.core.transitions import contents, endings
 
 _NO_ERROR: Final = "it was moved to the dead-letter queue"
 
@@ -63,7 +63,9 @@ def link(state: State, inserts: Sequence[op.Insert], outcome: Modified) -> Modif
         # Skip a child whose parent no longer exists: the same modification may have deleted the parent.
         if insert.options and (parent := state.tasks.get(insert.options.parent)):
             child = state.tasks[insert.id]
-            state.set_fields(child, parent=parent.id, parent_stamp=_stamp_of(state, parent))
+            contents.set_fields(
+                state, child, parent=parent.id, parent_stamp=_stamp_of(state, parent)
+            )
             linked[position] = child.row()
     return outcome._replace(inserted=tuple(linked))
 
@@ -77,7 +79,7 @@ def _stamp_of(state: State, parent: Task) -> int:
     stamp = OptionalFields(*parent.shared.optional).stamp
     if not stamp:
         stamp = max(parent.created, 1) + parent.version
-        state.set_fields(parent, stamp=stamp)
+        contents.set_fields(state, parent, stamp=stamp)
     return stamp
 
 

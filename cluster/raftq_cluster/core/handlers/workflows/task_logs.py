@@ -31,7 +31,7 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of
-from raftq_cluster.core.transitions import owned_logs
+from raftq_cluster.core.transitions import contents, owned_logs, placement
 
 _SAME_LOG_TWICE: Final = Refused("invalid", "a modification trims the same log twice")
 
@@ -121,13 +121,13 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
         task = state.tasks[append.id]
         if task.shared.kind != WORKFLOW:
             state.save(task)
-            state.uncount_contents(task)
+            contents.uncount_contents(state, task)
             task.shared = shared_of(task.row()._replace(kind=WORKFLOW))
-            state.count_contents(task)
+            contents.count_contents(state, task)
             state.workflows.add(task, state.logs_of(append.id).status)
         owned_logs.append_record(state, task, LogRecord(ENTRY, state.now_ms, append.value))
         if append.only_signals != state.logs_of(append.id).only_signals:
             logs = owned_logs.open_logs(state, task)
             logs.set_only_signals(append.only_signals)
             owned_logs.count_logs(state, task, logs, 1)
-        state.note_workflow_start(task)
+        placement.note_workflow_start(state, task)

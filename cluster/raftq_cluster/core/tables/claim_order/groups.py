@@ -33,8 +33,8 @@ limit holds back (``tables/shared_limit``).
 In the order ``strict``, a group may hold only one task, and is skipped while one of its tasks waits for a retry. Groups
 with such a task always have separate run queues, so switching a queue to ``strict`` moves no group.
 
-A started workflow (``State.note_workflow_start``) counts as held by its group until it leaves the queue. This has two
-consequences:
+A started workflow (``placement.note_workflow_start``) counts as held by its group until it leaves the queue. This has
+two consequences:
 
 - The group's limits must not keep the workflow from resuming after a wait. So such a *woken* workflow is put into the
   group's *twin*, a second group of the same name. A twin has no limit and is never throttled, but is paused with its

@@ -16,7 +16,7 @@ NO_PLANS: Final[dict[str, Plan]] = {}  # shared by all queues without plans, and
 
 
 class PlanTable:
-    """All plans (custom limits of single groups). Change them with ``State.set_plan``, which also updates the queue."""
+    """All plans (custom limits of single groups). ``queue_controls.set_plan`` changes one, and updates its queue."""
 
     __slots__ = ("_count_by_prefix", "by_queue", "size")
 
