@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 import uvloop
-from tests.support.in_process.http_node import Node, Peer, request, serving
+from tests.support.in_process.http_node import JSON, Node, Peer, request, serving
 from tests.support.reference_cycles import no_cyclic_garbage
 from tests.support.virtual import peer_nodes
 
@@ -48,6 +48,12 @@ async def refusal_before_the_body(peer: Peer) -> None:
     assert (await peer.answer()).status == 404
 
 
+async def large_invalid_body(peer: Peer) -> None:
+    """A thread decodes it."""
+    answer = await peer.ask("POST", "/v1/modify", JSON, body=b"{".ljust(3 << 20))
+    assert answer.status == 400
+
+
 async def oversized_header(peer: Peer) -> None:
     answer = await peer.ask("GET", "/livez", ("X-Long", "x" * (MAX_HEADER_BYTES + 1)))
     assert answer.code == "too_large"
@@ -77,6 +83,7 @@ async def visit(node: Node, scenario: Callable[[Peer], Awaitable[None]]) -> None
         malformed_chunk,
         unfinished_body,
         refusal_before_the_body,
+        large_invalid_body,
         oversized_header,
         reset_during_a_response,
         grpc_connection,

@@ -119,6 +119,7 @@ class ThreadScheduler:
             result = asyncio.get_running_loop().run_in_executor(None, function)
             try:
                 await wait_any([result])
+                return result.result()
             except asyncio.CancelledError:
                 while not result.done():
                     with suppress(asyncio.CancelledError):
@@ -126,7 +127,8 @@ class ThreadScheduler:
                 # Retrieve any exception, so that asyncio does not log it as unhandled.
                 result.exception()
                 raise
-            return result.result()
+            finally:
+                del result  # its exception refers to this frame; see ``process_memory``
 
 
 def _grant(slot: asyncio.Future[None]) -> None:
