@@ -177,7 +177,7 @@ class GrpcConnection(asyncio.Protocol):
         self._buffer_memory.release()
         self._limits.unregister(self)
         # h2 keeps its own bound methods in this table, which is a cycle; see ``process_memory``.
-        self._h2._frame_dispatch_table.clear()  # noqa: SLF001 - h2 has no public way to break it
+        vars(self._h2).pop("_frame_dispatch_table", None)
 
     def data_received(self, data: bytes) -> None:
         try:
