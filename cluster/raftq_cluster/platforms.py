@@ -6,6 +6,7 @@ import os
 import socket
 import time
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from typing import Any, Final
 
@@ -70,8 +71,34 @@ def open_eventfd() -> int | None:
 
 def call_libc(name: str, *arguments: int) -> None:
     """Call a function of the C library, if it has that function."""
-    if function := getattr(ctypes.CDLL(None), name, None):
+    if function := getattr(_libc(), name, None):
         function(*arguments)
+
+
+class _MallocInfo(ctypes.Structure):
+    """``struct mallinfo2``, from glibc's malloc.h."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in ("arena", "ordblks", "smblks", "hblks", "hblkhd",
+                     "usmblks", "fsmblks", "uordblks", "fordblks", "keepcost")
+    )  # fmt: skip
+
+
+def malloc_bytes() -> int:
+    """Return the bytes in use by the C library's allocator. Only glibc 2.33 and later tell; otherwise return 0."""
+    mallinfo2 = getattr(_libc(), "mallinfo2", None)
+    if mallinfo2 is None:
+        return 0
+    mallinfo2.restype = _MallocInfo
+    info = mallinfo2()
+    return int(info.uordblks + info.hblkhd)
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    """Return the C library. Each new ``CDLL`` would define a class, which is in reference cycles."""
+    return ctypes.CDLL(None)
 
 
 def set_tcp_options(sock: socket.socket, **options: int) -> None:

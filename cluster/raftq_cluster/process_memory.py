@@ -2,9 +2,10 @@
 
 A full collection scans every object. With a million tasks, that stops the event loop for a second, long enough to
 lose the leadership (``scripts/bench large-state``). So a large state is frozen, and only a small process gets full
-collections. In a large one, nothing frees a reference cycle that has lived for some time. Therefore an object that
-comes and goes, such as a queue, a connection or a long poll, must be in no cycle once it is gone. A brief cycle, such
-as that of an exception, leaks only if it is in use when a snapshot begins or the second generation is collected.
+collections. In a large one, a reference cycle that has lived for some time leaks, until the leaks are so large that
+``service.leak_collector`` accepts that pause. Therefore an object that comes and goes, such as a queue, a connection or
+a long poll, must be in no cycle once it is gone. A brief cycle, such as that of an exception, leaks only if it is in
+use when a snapshot begins or the second generation is collected.
 
 The allocator keeps freed memory that lies between blocks in use: hundreds of MB after a long queue
 has been emptied, and tens of MB after backups, snapshot transfers and connections. Trimming returns
@@ -35,6 +36,7 @@ _MAX_COLLECTED_OBJECTS: Final = 700_000
 # million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms. The third
 # threshold all but turns off Python's own full collections.
 _GC_THRESHOLDS: Final = (10_000, 3, 100_000)
+_BLOCK_BYTES: Final = 80  # a typical size of Python's small objects, which have 16 to 512 bytes
 _M_ARENA_MAX: Final = -8  # from glibc's malloc.h
 
 
@@ -50,9 +52,23 @@ def tune_memory() -> None:
 
 
 def settle_memory() -> None:
-    """Free the garbage of the node's start, and exempt all other present objects from garbage collection."""
+    """Free the garbage, such as that of the node's start, and exempt all other objects from garbage collection."""
     gc.collect()
     gc.freeze()
+
+
+def collect_whole_heap() -> None:
+    """Free all garbage, also among the exempted objects. This scans the whole state."""
+    gc.unfreeze()
+    settle_memory()
+
+
+def heap_bytes() -> int:
+    """Estimate the memory of all objects, including garbage. Without glibc, only their number is known.
+
+    The resident memory would not do, because it stays high after objects are freed.
+    """
+    return sys.getallocatedblocks() * _BLOCK_BYTES + platforms.malloc_bytes()
 
 
 @contextmanager
@@ -60,7 +76,7 @@ def gc_paused() -> Iterator[None]:
     """Disable the garbage collector while modules or a state are loaded.
 
     Loading creates millions of objects and no garbage, and collections would triple the time that it takes.
-    Young garbage is freed first, because :func:`freeze_large_state` would keep it for ever.
+    Young garbage is freed first, because :func:`freeze_large_state` would keep it.
     """
     if was_enabled := gc.isenabled():
         gc.collect(1)

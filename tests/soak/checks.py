@@ -51,8 +51,9 @@ from tests.soak.events import (
     Submitted,
     Ticked,
     Updated,
+    Usage,
 )
-from tests.soak.resources import trends
+from tests.soak.resources import COLLECTIONS, trends
 from tests.soak.sqs import FIFO, GROUPS
 from tests.soak.workers import APP_OF
 
@@ -90,6 +91,7 @@ GUARANTEES: Final = (
     Guarantee("The stored snapshot keeps up (only PostgreSQL)", "samples of the log", ("long log",)),
     Guarantee("A stalled node blocks no other (only PostgreSQL)", "stalled nodes", ("blocked by a node",)),
     Guarantee("No resource keeps growing (needs an hour)", "trends", ("keeps growing",)),
+    Guarantee("No node has to collect its whole heap", "samples of the collections", ("heap collected",)),
     Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
     Guarantee("The cluster recovers from each fault", "recoveries", ("no progress",)),
     # This one also takes the findings of any kind that is not listed.
@@ -108,7 +110,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
                  _shared_limit, _updates, _undos, _streams, _outputs, _forks, _rollbacks,
-                 _disks, _history, _backups, _log, _growth):  # fmt: skip
+                 _disks, _history, _backups, _log, _growth, _collections):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
 
@@ -433,3 +435,11 @@ def _growth(events: Events, evidence: Counter[str]) -> Iterator[str]:
         evidence["trends"] += 1
         if trend.keeps_growing:
             yield f"keeps growing: {trend}"
+
+
+def _collections(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """A collection shows a leak of reference cycles, which it would hide from the trends, or a false alarm."""
+    samples = [it for it in events[Usage] if COLLECTIONS in it.used]
+    evidence["samples of the collections"] = len(samples)
+    for node in sorted({it.process for it in samples if it.used[COLLECTIONS]}):
+        yield f"heap collected: the log of {node} says how much that has freed"

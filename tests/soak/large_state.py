@@ -1,7 +1,7 @@
 """Tasks that wait for the whole run, and queues that come and go beside them.
 
-A node with a large state runs no full garbage collection (``raftq_cluster.process_memory``). So only there does it show
-if a deleted queue leaves a reference cycle behind.
+A node with a large state runs no regular full garbage collection (``raftq_cluster.process_memory``). So only there does
+it show if a deleted queue leaves a reference cycle behind.
 """
 
 import asyncio

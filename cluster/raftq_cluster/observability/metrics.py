@@ -15,7 +15,7 @@ from itertools import accumulate, zip_longest
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias, get_args
 
-from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -97,6 +97,11 @@ class Metrics:
             buckets=_DELAY_BUCKETS_S,
             registry=self._registry,
         ).observe
+        self.heap_collection: Final = Counter(
+            "raftq_heap_collections",
+            "Pauses in which this node has searched all its memory for leaks.",
+            registry=self._registry,
+        ).inc
         self._state = _StateCollector(version)
         self._registry.register(self._state)
         self._wait_times = _QueueCounters()

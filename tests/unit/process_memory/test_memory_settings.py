@@ -1,5 +1,6 @@
 """The garbage collector frees old reference cycles, but never traverses a large state while the node serves."""
 
+import ctypes
 import subprocess
 import sys
 from typing import Final
@@ -50,6 +51,23 @@ tasks = []
 main.print_ready = lambda *_: tasks.append(asyncio.ensure_future(drop_old_cycle()))
 cli.raftqd(["--backend", "memory", "--http", "127.0.0.1:0", "--text", "127.0.0.1:0"])
 """
+# Leaks 100,000 frozen cycles, each with a value of the given size. Prints the growth of the heap before and after a
+# collection of the whole heap, and the number of objects that are not frozen in the end.
+FROZEN_CYCLES: Final = """
+import gc, sys
+from raftq_cluster.process_memory import collect_whole_heap, heap_bytes
+
+before = heap_bytes()
+cycles = [[bytes(int(sys.argv[1]))] for _ in range(100_000)]
+for cycle in cycles:
+    cycle.append(cycle)
+gc.freeze()
+del cycles, cycle
+gc.collect()
+print(heap_bytes() - before)
+collect_whole_heap()
+print(heap_bytes() - before, len(gc.get_objects()))
+"""
 
 
 def output_of(script: str, *arguments: str) -> str:
@@ -72,3 +90,15 @@ def test_gc_scans_bounded_part_of_growing_state() -> None:
 @pytest.mark.parametrize(("objects", "is_freed"), [(0, True), (1_000_000, False)])
 def test_node_runs_full_collections_unless_its_state_is_large(objects: int, is_freed: bool) -> None:
     assert output_of(OLD_CYCLE, str(objects)) == str(is_freed)
+
+
+@pytest.mark.parametrize("value_bytes", [100, 1_000])
+def test_collect_whole_heap_frees_frozen_cycles_that_heap_bytes_counts(value_bytes: int) -> None:
+    if value_bytes > 512 and not hasattr(ctypes.CDLL(None), "mallinfo2"):
+        pytest.skip("only glibc reports the size of large objects")
+    leaked_bytes, left_bytes, unfrozen = map(
+        int, output_of(FROZEN_CYCLES, str(value_bytes)).split()
+    )
+    assert 1 < leaked_bytes / (100_000 * value_bytes) < 3
+    assert left_bytes < leaked_bytes / 100
+    assert unfrozen < 100

@@ -14,7 +14,7 @@ from tests.soak.application import CHUNKS, REPORT_S
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Event, Events
 from tests.soak.pauses import describe_pauses
-from tests.soak.resources import trends
+from tests.soak.resources import COLLECTIONS, trends
 
 HOUR_S = 3_600
 END_MS = 79_000
@@ -98,7 +98,7 @@ CORRECT: list[Event] = [
     *memory(lambda at: min(at, 1_000), "n3"),  # a cache that fills
     *memory(lambda at: 80 if at < 2_500 else 120, "n4"),  # one step
     *(e.Counted(it) for it in ("state comparisons", "recoveries", "process starts", "competing jobs")),
-    e.LogMeasured(10, 10), e.Counted("stalled nodes"),
+    e.LogMeasured(10, 10), e.Counted("stalled nodes"), e.Usage("n1", {COLLECTIONS: 0}, at_s=0),
     e.Request("jobs", "enqueue", 0.9, "done", at_s=1), e.Fault("split", 1, at_s=4),
     e.LoadEnded(END_MS, at_s=HOUR_S), e.Drained(0),
 ]  # fmt: skip
@@ -115,6 +115,7 @@ def plus(*events: Event) -> list[Event]:
 
 DOCTORED = [
     ("lost", plus(e.Acknowledged("message/1"))),
+    ("heap collected", plus(e.Usage("n1", {COLLECTIONS: 1}, at_s=10))),
     ("stored twice", plus(e.Delivered("charge/1", "another", 9))),
     ("unexpected", plus(e.Delivered("charge/9", "t", 9))),
     ("corrupt value", plus(e.Delivered("message/1", "t", 9, is_intact=False))),
@@ -225,7 +226,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 34 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 35 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),

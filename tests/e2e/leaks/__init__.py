@@ -1,0 +1,1 @@
+"""``scripts/e2e leaks``: nodes that leak a reference cycle in each request stay available, within bounded memory."""
