@@ -20,6 +20,11 @@ FIRST: Final = 1
 NEWEST: Final = 3
 
 
+def oldest_peer_format(max_format: int) -> int:
+    """Return the log format that the peers of a node must be able to read: that of the previous release."""
+    return max_format - 1
+
+
 class Feature(NamedTuple):
     """A feature that is available only from a certain log format on.
 

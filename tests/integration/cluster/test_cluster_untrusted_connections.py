@@ -17,6 +17,7 @@ from raftq_cluster.auth.cluster_secret import ClusterSecret
 from raftq_cluster.backends.raft.transport.authentication import FrameSigner
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pack
+from raftq_cluster.core.rules import NEWEST
 
 pytestmark = [pytest.mark.slow]
 
@@ -99,7 +100,7 @@ def hello(of_cluster: str, **changed: Any) -> bytes:
         "min_protocol": 2, "max_protocol": 2, "purpose": PEER, "node_id": "n2", "data_dir_id": "f" * 16,
         "cluster_id": of_cluster, "to": "n1",
     }  # fmt: skip
-    return pack(Hello(**{**known, **changed}))
+    return pack(Hello(**{**known, "reads": NEWEST, **changed}))
 
 
 def say(stranger: socket.socket, frame: bytes) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol, cast
 from uuid import UUID, uuid4
 
-from raftq_cluster.backends.api import DigestOf, WarningsOf, WorkersOf
+from raftq_cluster.backends.api import DigestOf, WarningsOf, WorkersOf, skipped_release
 from raftq_cluster.backends.lasting_failure import LastingFailure
 from raftq_cluster.backends.postgres.connections import FAILURES, Session, error_message
 from raftq_cluster.backends.postgres.driver import Connection
@@ -27,6 +27,7 @@ from raftq_cluster.backends.postgres.primary import Primary
 from raftq_cluster.backends.status import NO_LIMIT, MemberStatus, NodeLimit, WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.config import StartError
+from raftq_cluster.core.rules import oldest_peer_format
 from raftq_cluster.version import VERSION
 
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
@@ -166,7 +167,8 @@ class Peers:
         self._heartbeats = LastingFailure("heartbeats fail")
         self._limits = LastingFailure("the limits for SQL inserts cannot be published")
         self._notices = LastingFailure("the other nodes cannot be notified")
-        self.failures = (self._heartbeats, self._limits, self._notices)
+        self._versions = LastingFailure("versions are incompatible")
+        self.failures = (self._heartbeats, self._limits, self._notices, self._versions)
         self._mismatch = LastingFailure("this replica differs from those of other nodes")
         self._has_rejected = False  # the table ``rejected`` has rows
         self.others: Sequence[Peer] = ()  # the other nodes, as of the last heartbeat
@@ -226,6 +228,15 @@ class Peers:
         """Schedule a notification to the other nodes that there is a new entry."""
         if self._database.listens and self.others:
             self._has_appended.set()
+
+    async def check_versions(self) -> None:
+        """Raise ``StartError`` if a running node is older than the previous release.
+
+        The database cannot refuse such a node if it starts later, so that only causes a warning.
+        """
+        await self._update_members()
+        if self._versions.message:
+            raise StartError(self._versions.message)
 
     async def run(self) -> None:
         """Update the member table, poll the log and send notifications, until cancelled."""
@@ -289,6 +300,11 @@ class Peers:
             )
             if names := ", ".join(member.id for member in self.members() if member.has_diverged):
                 self._mismatch.note(names)
+            oldest = oldest_peer_format(self._reads_format)
+            if too_old := [peer.name for peer in running if peer.reads_format < oldest]:
+                self._versions.note(skipped_release(too_old[0]))
+            else:
+                self._versions.clear()
 
     async def _update_limits(self) -> None:
         sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from raftq_cluster.backends.api import skipped_release
 from raftq_cluster.backends.raft.transport.api import (
     NodeRejectedError,
     PeerError,
@@ -20,6 +21,7 @@ from raftq_cluster.backends.raft.transport.api import (
     RefusedError,
     RolledBackError,
 )
+from raftq_cluster.core.rules import oldest_peer_format
 
 MIN_PROTOCOL: Final = 2
 MAX_PROTOCOL: Final = 2
@@ -153,3 +155,12 @@ def common_protocol(hello: Hello) -> int:
             f" of the peer protocol, this node {MIN_PROTOCOL} to {MAX_PROTOCOL}"
         )
     return highest
+
+
+def check_release(own: PeerIdentity, peer: PeerIdentity) -> None:
+    """Raise ``RefusedError`` if the peer is older than the previous release.
+
+    The refusal is not final. Otherwise one node that has skipped a release would shut down all the others.
+    """
+    if peer.max_log_format < oldest_peer_format(own.max_log_format):
+        raise RefusedError(skipped_release(peer.node_id))

@@ -29,6 +29,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     HelloAccepted,
     HelloChallenge,
     HelloRefused,
+    check_release,
     common_protocol,
     pack,
     read_hello,
@@ -187,6 +188,7 @@ class InboundConnection(asyncio.Protocol):
             )
             protocol = common_protocol(hello)
             self._check_hello(hello, identity)
+            check_release(identity, hello.identity)
         except PeerError as error:
             self._refuse(error)
             raise

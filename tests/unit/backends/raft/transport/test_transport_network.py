@@ -16,6 +16,7 @@ from tests.support.virtual.peer_nodes import SECRET, Node, Owner
 from tests.support.virtual.raft_cluster import until
 
 from free_ports import free_ports
+from raftq_cluster.backends.api import skipped_release
 from raftq_cluster.backends.raft.transport import inbound, network, outbound
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import FrameSigner
@@ -118,6 +119,17 @@ async def test_network_delivers_large_frames(nodes):
     one.network.flush()
     await until(lambda: other.owner.frames)
     assert other.owner.frames == [("n1", frame)]
+
+
+async def test_network_refuses_a_skipped_release_without_stopping_either_node(nodes):
+    old, new = await nodes("old"), await nodes("new")
+    new.owner.me = new.owner.me._replace(max_log_format=old.owner.me.max_log_format + 2)
+    old.know(new), new.know(old)
+    await until(lambda: old.network.refusal_by("new") and new.network.refusal_by("old"))
+    assert old.network.refusal_by("new") == new.network.refusal_by("old") == skipped_release("old")
+    assert old.owner.up == new.owner.up == old.owner.rejections == new.owner.rejections == []
+    with pytest.raises(PeerRequestError, match="more than one release older"):
+        await new.network.ask(old.network.address, b"join", timeout_s=WAIT_S)
 
 
 async def test_send_returns_false_for_unknown_peer(nodes):

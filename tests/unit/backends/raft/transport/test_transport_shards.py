@@ -46,12 +46,22 @@ async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
     for node in (one, other):
         node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     caller = Echo(says=b"a request")
-    other.owner.me = other.owner.me._replace(max_log_format=7)
-    assert await one.network.connect_to_shard(other.network.address, caller) == 7
+    other.owner.me = other.owner.me._replace(max_log_format=2)
+    assert await one.network.connect_to_shard(other.network.address, caller) == 2
     assert await caller.heard == b"a request"
     caller.transport.abort()
     for node in (one, other):
         await node.network.stop()
+
+
+async def test_connect_to_shard_fails_in_both_directions_if_a_release_is_skipped(nodes):
+    old, new = await nodes("old"), await nodes("new")
+    new.owner.me = new.owner.me._replace(max_log_format=old.owner.me.max_log_format + 2)
+    for node in (old, new):
+        node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
+    for one, other in ((old, new), (new, old)):
+        with pytest.raises(PeerRequestError, match=r"node old .* more than one release older"):
+            await one.network.connect_to_shard(other.network.address, Echo())
 
 
 async def test_connect_to_shard_succeeds_after_a_slow_lookup(nodes):
