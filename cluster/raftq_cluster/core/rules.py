@@ -26,18 +26,24 @@ def oldest_peer_format(max_format: int) -> int:
 
 
 class Feature(NamedTuple):
-    """A feature that is available only from a certain log format on.
+    """A difference between two releases, which ends with a certain log format.
+
+    A *rule* decides what stored data means, so its old behaviour stays forever. A *message* changes only what nodes
+    send each other. Its old form is deleted in the next release, whose peers all use the new one.
 
     Attributes:
         log_format: the first log format that supports the feature.
         description: a sentence for operators. ``raftq check`` lists the features that are not yet enabled.
+            It is empty if finalizing the upgrade changes nothing.
         names: the new operations (``"Purge"``), fields (``"OptionalFields.note"``) and field values
             (``"Settings.order=lifo"``). Using any of them is refused until the feature is enabled; see ``features``.
+        is_message: True for a message, and False for a rule.
     """
 
     log_format: int
-    description: str
+    description: str = ""
     names: tuple[str, ...] = ()
+    is_message: bool = False
 
 
 KEEPS_SIGNALS: Final = Feature(2, "A failed workflow keeps new signals for its requeue.")
@@ -63,7 +69,7 @@ MAX_DELAY: Final = Feature(
     ("InsertOptions.max_delay_ms", "OptionalFields.due_by"),
 )
 TOPICS: Final = Feature(2, "Nodes deliver the messages of topics.")
-FOLLOWER_COMMITS: Final = Feature(2, "With three voters, requests at a follower are faster.")
+TERMS_IN_READS: Final = Feature(3, is_message=True)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -75,5 +81,5 @@ FEATURES: Final[Sequence[Feature]] = (
     SHARED_LIMITS,
     MAX_DELAY,
     TOPICS,
-    FOLLOWER_COMMITS,
+    TERMS_IN_READS,
 )

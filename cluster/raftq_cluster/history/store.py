@@ -54,7 +54,7 @@ class Batch(NamedTuple):
 
 
 class DeletedRows(Selection):
-    """What a deletion selects. The nodes of log format 1 refuse the field ``in_any_layout``."""
+    """What a deletion selects. A stored deletion keeps the rule of its time (``rules.TEXT_IN_ANY_LAYOUT``)."""
 
     in_any_layout: bool = False
 

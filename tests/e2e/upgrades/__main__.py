@@ -8,6 +8,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from raftq_cluster.core.rules import oldest_peer_format
 from tests.chaos.report import say
 from tests.e2e.upgrades.rounds import UpgradeRounds
 from tests.e2e.upgrades.setups import SETUPS
@@ -52,6 +53,11 @@ def main() -> int:
         parser.error(str(error))
     earlier = version_in(folder / "sources", "earlier", folder)
     later = version_in(REPOSITORY, "checkout", folder)
+    if earlier.log_format < oldest_peer_format(later.log_format):
+        shutil.rmtree(folder)
+        parser.error(
+            f"{options.earlier} cannot run beside this checkout: see scripts/e2e skipped-release"
+        )
     say(f"from {options.earlier} to this checkout, seed {options.seed}; files in {folder}")
     if not run_setups(options.setup or list(SETUPS), folder, earlier, later, options.seed):
         say(f"the logs and data directories are in {folder}")

@@ -12,7 +12,6 @@ from random import Random
 from typing import Final
 
 import raftq
-from raftq_cluster.core.rules import KEEPS_DOC_REFUSALS
 from tests.chaos.faults.context import FaultContext
 from tests.chaos.faults.schedule import Injector
 from tests.chaos.load import Load
@@ -98,11 +97,11 @@ class UpgradeRounds:
         await self._check_nodes()
         await load.begin()
         calls = self._folder / "schedules.txt"
-        schedules = changing_schedules(
-            load, self._address, calls, self._counts, self._ignores_duplicates
-        )
         try:
-            async with schedules as note_healing, asyncio.TaskGroup() as group:
+            async with (
+                changing_schedules(load, self._address, calls, self._counts) as note_healing,
+                asyncio.TaskGroup() as group,
+            ):
                 group.create_task(self._application.run())
                 await self._upgrade()
                 note_healing()
@@ -122,13 +121,6 @@ class UpgradeRounds:
                 if isinstance(call.outcome, Refusal):
                     call.index = 0
         await load.check()
-
-    def _ignores_duplicates(self) -> bool:
-        """Return whether a duplicate of any request to change a schedule has no effect.
-
-        In log format 1, a shard that is receiving a prefix does not store the outcome of one that changes nothing.
-        """
-        return len(self._setup.clusters) == 1 or self._log_format >= KEEPS_DOC_REFUSALS.log_format
 
     async def _upgrade(self) -> None:
         earlier, later, setup = self._earlier, self._later, self._setup

@@ -13,7 +13,7 @@ from raftq.cli.subcommands import check as check_verb
 from raftq.cli.subcommands import move_prefix, verify
 from raftq.cli.subcommands import top as top_verb
 from raftq.cli.subcommands.tail import KINDS
-from raftq.errors import ConnectionLost, CursorExpired, NotFound, PermissionDenied, Unavailable
+from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Bottleneck, Problem, Worker
 from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply
 from raftq.wire.groups import Group
@@ -516,13 +516,6 @@ def test_top_shows_largest_queue_first_with_rate():
     assert last[0].split()[-8:] == ["4ms", "1.2s", "1m30s", "-", "-", "-", "2.5", "+5.0"]
     assert last[1].split()[-1] == "+0.0"
     assert client.asked("queues")[0]["sort"] == "tasks"  # of very many queues, it gets a part
-
-
-@pytest.mark.parametrize("refusal", [NotFound("old node"), PermissionDenied("old shard")])
-def test_top_works_without_limits_of_earlier_version(refusal):
-    client = RecordingClient(cluster=cluster(), queues=[queue("a")], bottlenecks=refusal)
-    ran = invoke(client, "top", "--count", "1")
-    assert (ran.code, ran.out.splitlines()[-1].split()[0]) == (0, "a")
 
 
 LIMIT = Bottleneck(

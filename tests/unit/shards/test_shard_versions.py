@@ -15,12 +15,11 @@ from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.backends.member_changes import RaiseFormat
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import MovePrefix
-from raftq_cluster.core.outcomes import Done, Modified, Posted, Refused
+from raftq_cluster.core.outcomes import Done, Refused
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import wire
-from raftq_cluster.shards.wire import pack_outcome
 
 pytestmark = pytest.mark.asyncio
 
@@ -139,8 +138,3 @@ async def test_read_ignores_fields_that_only_other_shard_knows(monkeypatch):
 async def test_urgency_ranks_unknown_problem_of_other_shard_after_known_ones():
     known, unknown = [Problem(kind=kind, what="", why="", do="") for kind in ("no_worker", "novel")]
     assert urgency(known) < urgency(unknown)
-
-
-async def test_pack_outcome_sends_receipts_that_first_format_can_read() -> None:
-    outcome = Modified(posted=(Posted("a", False, "/q/err"),))
-    assert pack_outcome(outcome)[1][-1] == [("a", False, "/q/err")]

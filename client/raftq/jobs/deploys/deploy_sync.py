@@ -44,7 +44,6 @@ from raftq.errors import (
     InvalidRequest,
     Overloaded,
     PermissionDenied,
-    ProtocolError,
     RaftqError,
 )
 from raftq.jobs.definition import JobDefinition, spec_of
@@ -76,7 +75,7 @@ from raftq.wire.queue_settings import Settings
 
 # How often a worker compares its code with the function records that are stored in the cluster.
 CHECK_INTERVAL_S: Final = 60.0
-_SHARING_FORMAT: Final = 2  # the first log format with shared limits and topics
+SHARING_FORMAT: Final = 2  # the log format of the node's features ``SHARED_LIMITS`` and ``TOPICS``
 
 # The queue settings that a function's options can set. Each maps to the value that resets it in ``raftq queues set``.
 _RESETS: Final = {
@@ -124,7 +123,7 @@ class DeploySync:
             await self._write(client)
         except Overloaded as error:
             _log.warning("schedules and limits will be stored later: %s", error)
-        except (InvalidRequest, ProtocolError):
+        except InvalidRequest:
             await self._check_log_format(client)
             raise
         else:
@@ -161,7 +160,7 @@ class DeploySync:
         """Raise InvalidRequest if the code declares something for which the cluster is too old."""
         needs = [f"the limit {it.queue}" for it in self._declarations if it.is_limit]
         needs += [f"on= of {it.queue}" for it in self._declarations if it.record.has_subscribed]
-        if needs and (await client.cluster.status()).log_format < _SHARING_FORMAT:
+        if needs and (await client.cluster.status()).log_format < SHARING_FORMAT:
             raise InvalidRequest(
                 f"the cluster is too old for {needs[0]}: upgrade raftq on all nodes, and then run"
                 " 'raftq cluster upgrade'"

@@ -6,15 +6,12 @@ take time in proportion to the square of their number.
 
 import asyncio
 from collections import deque
-from sys import maxsize
 from typing import Self
 
 from msgspec import UnsetType
 
-from raftq.wire.names import role_of
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.core.rules import FIRST
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.protocol.long_replies import BATCH_ROWS
@@ -56,19 +53,10 @@ class QueueWalk:
 
     async def _read(self, query: Queues) -> None:
         await asyncio.sleep(0)  # a read from memory would not let other requests run
-        sent = query
-        if self._client.shards and self._client.status().log_format == FIRST:
-            # Until the upgrade is finalized, another shard may have nodes that know only these fields.
-            sent = Queues(query.prefixes, query.names, maxsize)
-        answer = await self._client.read(sent)
+        answer = await self._client.read(query)
         self.index, rows = answer.index, answer.value
-        self._rows += [
-            row
-            for row in rows
-            if row.name >= query.start
-            and (not query.of_schedules or role_of(row.name) == "schedules")
-        ]
+        self._rows += rows
         self._query = None
-        if len(rows) == sent.limit:
+        if len(rows) == query.limit:
             limit = min(2 * query.limit, BATCH_ROWS)
             self._query = query._replace(start=rows[-1].name + "\0", limit=limit)

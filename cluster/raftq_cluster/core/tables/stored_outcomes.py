@@ -99,7 +99,9 @@ def _pack(rows: Sequence[Any]) -> tuple[Fields, int]:
             size_bytes += len(row.after)
         flat = list(map(_stored_task, rows, repeat(optional_count)))
     elif row_class is Posted:
-        flat = outcomes.encoded_receipts(rows)
+        # ``needs_fork`` came with ``rules.KEEPS_SIGNALS``. Storing it when it is unused would change old digests.
+        count = None if any(row.needs_fork for row in rows) else -1
+        flat = [astuple(row)[:count] for row in rows]
     else:
         flat = [astuple(row._replace(value=b"") if row_class is DocRow else row) for row in rows]
     if len(flat) == 1:

@@ -8,7 +8,7 @@ import { queuePage } from './navigation/routes.js'
 
 const MAX_LIMITS = 50
 
-// The pages are useful without the answer, which a shard cannot give if it is down or runs an earlier version.
+// The pages are useful without the answer, which a shard cannot give if it is down.
 const ask = (query) => get('/v1/bottlenecks', query).catch((error) => {
   if (!(error instanceof ApiError)) throw error
   return { bottlenecks: [], isUnknown: true }

@@ -10,8 +10,7 @@ from raftq_cluster.apis.jobs import bulk, listing
 from raftq_cluster.apis.verbs import VERBS, call
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.queries import reads
-from raftq_cluster.core.rules import FIRST
-from raftq_cluster.shards import mover, wire
+from raftq_cluster.shards import mover
 
 pytestmark = pytest.mark.asyncio
 
@@ -87,21 +86,3 @@ async def test_schedules_looks_only_at_queues_of_schedules(examined):
         await send(SetScheduleRequest(queue=QUEUES[0], key="k", schedule="@yearly"), client)
         assert [it.key for it in await client.schedules.list()] == ["k"]
     assert set(examined) == {"/shop/raftq-schedules"}
-
-
-@pytest.mark.usefixtures("examined")
-async def test_verbs_on_a_path_send_no_new_field_to_other_shards_in_the_first_format(monkeypatch):
-    def as_released(prefixes, names, limit):
-        return queries.Queues(prefixes, names, limit)
-
-    monkeypatch.setitem(wire.QUERIES, "Queues", as_released)
-    async with joined_shards(mail="shop") as shards:
-        service, client = shards["main"], client_of(shards["main"])
-        shards.own("main").shared.backend._machine.rules = FIRST
-        await client.put_many(Insert(queue, group="acme") for queue in QUEUES[:7])
-        await send(SetScheduleRequest(queue=QUEUES[0], key="k", schedule="@yearly"), client)
-        assert [it.key for it in await client.schedules.list("/shop")] == ["k"]
-        listed = await pages(service, "jobs", path="/shop")
-        assert [task.queue for reply in listed for task in reply.tasks] == QUEUES[:7]
-        deleted = await pages(service, "delete_tasks", path="/shop", group="acme")
-        assert sum(reply.count for reply in deleted) == 7

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 from tests.support.client.recording_client import RecordingClient
 
 import raftq
-from raftq import InvalidRequest, Overloaded, PermissionDenied, ProtocolError
+from raftq import InvalidRequest, Overloaded, PermissionDenied
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.definition import spec_of
 from raftq.jobs.deploys.declarations import (
@@ -206,8 +206,7 @@ async def test_code_keeps_subscription_of_operator(client):
 @pytest.mark.parametrize(
     ("options", "refusals"),
     [
-        ({"rate": "5/s"}, {"configure": InvalidRequest("unknown field shared")}),
-        ({"on": PAID}, dict.fromkeys(["subscriptions", "subscribe"], ProtocolError("no route"))),
+        ({"rate": "5/s"}, {"configure": InvalidRequest("shared limits are off")}),
         ({"on": PAID}, {}),
     ],
 )

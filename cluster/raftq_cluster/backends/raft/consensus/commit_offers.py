@@ -8,7 +8,6 @@ from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
 from raftq_cluster.backends.raft.messages import CommitOffer
-from raftq_cluster.core.rules import FOLLOWER_COMMITS
 
 
 class CommitOffers:
@@ -25,18 +24,13 @@ class CommitOffers:
         is_pair_enough = majority_of(len(voters)) == 2 and self._me in voters
         self._partners = [id_ for id_ in voters if id_ != self._me] if is_pair_enough else []
 
-    @property
-    def is_understood(self) -> bool:
-        """Whether all members know the messages for this."""
-        return self._log.applied_format >= FOLLOWER_COMMITS.log_format
-
     # --- at the leader ------------------------------------------------------------------------
 
     def partners(self) -> list[str]:
         """Return the followers with which this leader may skip a round trip."""
         raft = self._raft
         is_settled = raft.is_leader and raft.commit_index >= self._log.config_index
-        return self._partners if is_settled and self.is_understood else []
+        return self._partners if is_settled else []
 
     def make(self) -> CommitOffer:
         """Return an offer of the whole durable log. From now on, the read index covers it."""

@@ -281,8 +281,7 @@ class Consensus:
         else:
             self._send_ack()
             if self.reads.is_waiting and (leader := self.leader):
-                term = self.raft.term if self.offers.is_understood else None
-                self.reads.ask(leader, self._monotonic(), term)
+                self.reads.ask(leader, self._monotonic(), self.raft.term)
         if self.elections.unsent:
             self.elections.send_queued(self.raft)
 

@@ -28,7 +28,6 @@ from raftq_cluster.backends.raft.messages import (
     Message,
     ReadIndexInTerm,
     ReadIndexReply,
-    ReadIndexRequest,
 )
 
 # A follower retries after this long without a reply, because its request may have been lost or sent to a former leader.
@@ -159,11 +158,11 @@ class ReadIndex:
 
     # --- at a follower ------------------------------------------------------------------------
 
-    def ask(self, leader: str, now_s: float, term: int | None = None) -> None:
+    def ask(self, leader: str, now_s: float, term: int) -> None:
         """Send the leader one request for all new reads, or a retry after ``RETRY_S`` without a reply.
 
         A stream of new reads postpones that retry. This is harmless, because a reply also covers all earlier requests.
-        The request names ``term``, this node's current one, unless that is None.
+        The request names ``term``, this node's current one.
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
@@ -175,8 +174,7 @@ class ReadIndex:
         if not (self._new_reads or is_retry):
             return
         number = self._last_number = self._last_number + 1
-        request = ReadIndexRequest(number) if term is None else ReadIndexInTerm(number, term)
-        if self._send(leader, request):
+        if self._send(leader, ReadIndexInTerm(number, term)):
             self._asked_s = now_s
             if self._new_reads:
                 self._asked.append(_AskedReads(self._last_number, self._new_reads))

@@ -7,7 +7,7 @@ from tests.support.virtual.raft_operations import put
 from tests.support.virtual.raft_subject import append, members, noops
 
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
-from raftq_cluster.backends.raft.log_entries import config_command, format_command
+from raftq_cluster.backends.raft.log_entries import config_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,
@@ -17,11 +17,9 @@ from raftq_cluster.backends.raft.messages import (
     HigherTerm,
     ReadIndexInTerm,
     ReadIndexReply,
-    ReadIndexRequest,
 )
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.rules import FIRST
 
 pytestmark = pytest.mark.asyncio
 
@@ -268,13 +266,13 @@ async def test_asking_again_loses_no_read():
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
     for future in futures:
         reads.add(future)
-        reads.ask("n2", 0.0)
+        reads.ask("n2", 0.0, 1)
     reads.on_response(1, 5)
     reads.on_response(2, 6)
     reads.ask_again(5)
     reads.release(5)
     assert [future.done() for future in futures] == [True, False, False]
-    reads.ask("n3", 0.0)
+    reads.ask("n3", 0.0, 1)
     reads.on_response(4, 5)
     reads.release(5)
     assert all(future.done() for future in futures)
@@ -358,30 +356,3 @@ async def test_request_confirms_no_read_at_a_follower_or_a_new_leader(subject):
     await n1.acknowledge("n2")
     await n1.echo_round("n2")
     assert [reply.number for reply in n1.sent("n3", ReadIndexReply)] == [2]
-
-
-@pytest.fixture
-def in_format_1(monkeypatch):
-    def old_machine():
-        machine = Machine()
-        machine.rules = FIRST
-        return machine
-
-    monkeypatch.setattr("tests.support.virtual.engine_group.Machine", old_machine)
-
-
-@pytest.mark.usefixtures("in_format_1")
-async def test_format_1_has_neither_offers_nor_terms_in_read_requests(subject):
-    n1 = subject()
-    await n1.give("n2", append(1))
-    n1.engine.confirm()
-    await n1.group.settle()
-    assert (len(n1.sent("n2", ReadIndexRequest)), n1.sent("n2", ReadIndexInTerm)) == (1, [])
-    await n1.follow(1)
-    await n1.serve()
-    upgrade = n1.engine.append_config(format_command(2))
-    await forward(n1, "n2")
-    assert n1.sent("n2", CommitOffer) == []
-    await n1.acknowledge("n3", index=upgrade)
-    await n1.give("n3", HigherTerm(0))  # any message begins a round
-    assert len(n1.sent("n2", CommitOffer)) == 1

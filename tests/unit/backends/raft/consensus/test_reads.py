@@ -237,7 +237,7 @@ class Follower:
     def read(self, now_s):
         future = asyncio.get_running_loop().create_future()
         self.reads.add(future)
-        self.reads.ask("n1", now_s)
+        self.reads.ask("n1", now_s, 1)
         return future
 
     def reply(self, number):
@@ -250,7 +250,7 @@ async def test_read_index_reply_to_request_or_retry_releases_read(replied):
     follower = Follower()
     read = follower.read(0.0)
     for now_s in (RETRY_S / 2, RETRY_S, RETRY_S):
-        follower.reads.ask("n1", now_s)
+        follower.reads.ask("n1", now_s, 1)
     assert follower.requests == [1, 2]
     follower.reply(replied)
     assert read.done()
@@ -269,7 +269,7 @@ async def test_read_index_reply_does_not_release_later_read():
 async def test_read_index_request_of_cancelled_read_is_not_retried():
     follower = Follower()
     follower.read(0.0).cancel()
-    follower.reads.ask("n1", RETRY_S)
+    follower.reads.ask("n1", RETRY_S, 1)
     assert follower.requests == [1]
     assert not follower.reads.is_waiting
 

@@ -105,7 +105,7 @@ def test_stats_separate_ready_claimed_and_delayed() -> None:
     at = table.stats("/a").oldest_ready_at
     assert table.stats("/a") == QueueStats(
         "/a", 2, 2, 0, 0, 0, at, "random", False, claimable=2, claimable_since=at, demand=2
-    )._replace(may_have_failures=False)
+    )
     table.insert("/a", arrival=op.DELAY, ms=9_000)
     table.claim_one("/a")
     stats = table.stats("/a")
