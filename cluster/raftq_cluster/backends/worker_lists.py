@@ -6,26 +6,40 @@ Workers of one app serve the same queues, so each distinct set of queue names is
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import MsgspecError, msgpack
+from msgspec import MsgspecError, Struct, msgpack
+from msgspec.structs import astuple
 
 from raftq_cluster.backends.status import WorkerStatus
-
-# The encoded form is ``(queue_sets, rows)``, with one row per worker. Instead of the worker's queue names, a row has an
-# index into ``queue_sets``. The row of a worker with free slots counts from the end, with a negative index, because
-# nodes of version 0.1 refuse a longer row.
-_decode: Final = msgpack.Decoder(
-    tuple[list[tuple[str, ...]], list[tuple[str, int, int, int, int]]]
-).decode
+from raftq_cluster.core.rules import PLAIN_WORKER_LISTS
 
 
-def encode_workers(workers: Sequence[WorkerStatus]) -> bytes:
-    """Return the workers as MessagePack."""
-    sets = {queues: at for at, queues in enumerate(dict.fromkeys(it.queues for it in workers))}
-    rows = [
-        (name, since, seen_at, sets[queues] - (len(sets) if has_free_slots else 0), ended_at)
-        for name, since, seen_at, queues, ended_at, has_free_slots in workers
-    ]
-    return msgpack.encode((list(sets), rows))
+class _Row(Struct, array_like=True):
+    """One worker. The encoded list is ``(queue_sets, rows)``. A later version may add fields at the end."""
+
+    name: str
+    since: int
+    last_seen_at: int
+    position: int  # of the worker's queue names in ``queue_sets``
+    ended_at: int
+    # Before ``PLAIN_WORKER_LISTS``, a row lacks this field, and a negative ``position`` means True.
+    has_free_slots: bool = False
+
+
+_decode: Final = msgpack.Decoder(tuple[list[tuple[str, ...]], list[_Row]]).decode
+
+
+def encode_workers(workers: Sequence[WorkerStatus], log_format: int) -> bytes:
+    """Return the workers as MessagePack, in the form that all nodes of a cluster with ``log_format`` can read."""
+    distinct = dict.fromkeys(worker.queues for worker in workers)
+    positions = {queues: position for position, queues in enumerate(distinct)}
+    rows: list[tuple[object, ...]] = []
+    for name, since, seen_at, queues, ended_at, has_free_slots in workers:
+        if log_format >= PLAIN_WORKER_LISTS.log_format:
+            rows.append((name, since, seen_at, positions[queues], ended_at, has_free_slots))
+        else:
+            position = positions[queues] - (len(positions) if has_free_slots else 0)
+            rows.append((name, since, seen_at, position, ended_at))
+    return msgpack.encode((list(positions), rows))
 
 
 def decode_workers(data: bytes) -> tuple[WorkerStatus, ...]:
@@ -33,8 +47,8 @@ def decode_workers(data: bytes) -> tuple[WorkerStatus, ...]:
     try:
         sets, rows = _decode(data)
         return tuple(
-            WorkerStatus(name, since, seen_at, sets[position], ended_at, position < 0)
-            for name, since, seen_at, position, ended_at in rows
+            WorkerStatus(name, since, seen_at, sets[position], ended_at, is_free or position < 0)
+            for name, since, seen_at, position, ended_at, is_free in map(astuple, rows)
         )
     except (MsgspecError, ValueError, IndexError):
         return ()

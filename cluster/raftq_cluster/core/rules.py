@@ -70,6 +70,9 @@ MAX_DELAY: Final = Feature(
 )
 TOPICS: Final = Feature(2, "Nodes deliver the messages of topics.")
 TERMS_IN_READS: Final = Feature(3, is_message=True)
+PLAIN_WORKER_LISTS: Final = Feature(
+    3, "Nodes send their lists of workers in a new form.", is_message=True
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -82,4 +85,5 @@ FEATURES: Final[Sequence[Feature]] = (
     MAX_DELAY,
     TOPICS,
     TERMS_IN_READS,
+    PLAIN_WORKER_LISTS,
 )

@@ -1,10 +1,12 @@
 """The node's tables of workers and statistics are bounded, and evict their least recently used entries."""
 
+import pytest
 from msgspec import msgpack
 
 from raftq_cluster.backends.status import WorkerStatus
 from raftq_cluster.backends.worker_lists import decode_workers, encode_workers
 from raftq_cluster.core import events as ev
+from raftq_cluster.core.rules import NEWEST, PLAIN_WORKER_LISTS
 from raftq_cluster.service.events.rates import WorkRates
 from raftq_cluster.service.events.tally import MAX_QUEUES
 from raftq_cluster.service.workers import MAX_ENDED, MAX_NAMES, MAX_WORKERS, Workers
@@ -52,7 +54,7 @@ def test_workers_publishes_2000_workers_with_one_copy_of_their_queues() -> None:
     workers, queues = workers_with_shop(), tuple(f"/shop/{number}" for number in range(40))
     for number in range(1_999):
         workers.begin(f"worker-{number}", queues, is_busy=False, tenant="shop")
-    data = encode_workers(workers.statuses())
+    data = encode_workers(workers.statuses(), NEWEST)
     assert list(decode_workers(data)) == workers.statuses()
     assert (len(workers.statuses()), data.count(b"/shop/39"), [*workers.warnings()]) == (
         2_000,
@@ -81,8 +83,17 @@ def test_statistics_evict_the_least_recently_used_queue() -> None:
     assert ("/shop/mail" in work.histories, len(work.histories)) == (True, MAX_QUEUES)
 
 
-def test_encode_workers_keeps_free_slots_in_rows_that_earlier_nodes_can_read() -> None:
-    workers = [WorkerStatus(name, 0, 0, (f"/{name}",), 0, name == "a") for name in "ab"]
-    assert list(decode_workers(encode_workers(workers))) == workers
-    sets, rows = msgpack.decode(encode_workers(workers))
-    assert [sets[position] for _, _, _, position, _ in rows] == [["/a"], ["/b"]]
+@pytest.mark.parametrize(
+    ("log_format", "rows"),
+    [
+        (PLAIN_WORKER_LISTS.log_format - 1, [["a", 1, 2, -2, 0], ["b", 1, 2, 1, 0]]),
+        (PLAIN_WORKER_LISTS.log_format, [["a", 1, 2, 0, 0, True], ["b", 1, 2, 1, 0, False]]),
+    ],
+)
+def test_encode_workers_keeps_free_slots_in_the_rows_of_the_log_format(
+    log_format: int, rows: list[list[object]]
+) -> None:
+    workers = [WorkerStatus(name, 1, 2, (f"/{name}",), 0, name == "a") for name in "ab"]
+    data = encode_workers(workers, log_format)
+    assert msgpack.decode(data) == [[["/a"], ["/b"]], rows]
+    assert list(decode_workers(data)) == workers

@@ -127,6 +127,10 @@ class Reader(Protocol):
         """Return the index of the last applied entry."""
         ...
 
+    def log_format(self) -> int:
+        """Return the log format of that entry."""
+        ...
+
     def oldest_needed_index(self) -> int:
         """Return the log index of the oldest state whose task values the node may still read from the database."""
         ...
@@ -277,7 +281,7 @@ class Peers:
             VERSION,
             *self.hashes.own[-1],
             self._reads_format,
-            encode_workers(self.workers()),
+            encode_workers(self.workers(), self._reader.log_format()),
             list(self.warnings()),
             self.max_stored_bytes,
             self._reader.oldest_needed_index(),

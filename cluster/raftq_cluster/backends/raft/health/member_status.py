@@ -208,7 +208,7 @@ class MemberStatuses:
                 "full": self.is_full,
                 "disk_stalled": self.disk_stalled,
                 "lost_commits": self.has_lost_commits,
-                "workers": encode_workers(self._workers()),
+                "workers": encode_workers(self._workers(), self._engine.applied_format),
                 "sync_ms": list(self.sync_times),
                 "storage": list(self.storage),
                 "up_ms": self._up_ms(),
