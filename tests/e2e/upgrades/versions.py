@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from tests.support.processes.node import REPOSITORY, child_environment
 
 LATEST_RELEASE: Final = "e944a4ab6"  # 0.2.0, for a checkout without release tags
+RELEASE_BEFORE_LATEST: Final = "cf6d57512"  # 0.1.0
 _PRINT_FORMAT: Final = "from raftq_cluster.core.rules import NEWEST; print(NEWEST)"
 
 
