@@ -40,8 +40,12 @@ def costs_us(queues: int) -> Iterator[float]:
         raftq.Client(cluster.text_url()) as client,
     ):
         for group in "abcd":
-            tasks = client.put_many(raftq.Insert(it, {}, group=group, kind="job") for it in names)
-        failures = [it.change(queue=f"{it.queue}/err", err="OSError: refused") for it in tasks]
+            tasks = client.put_many(
+                raftq.Insert(name, {}, group=group, kind="job") for name in names
+            )
+        failures = [
+            task.change(queue=f"{task.queue}/err", err="OSError: refused") for task in tasks
+        ]
         for first in range(0, queues, BATCH):
             client.modify(changes=failures[first : first + BATCH])
         for command, (waiting, failed) in COMMANDS.items():
@@ -49,7 +53,10 @@ def costs_us(queues: int) -> Iterator[float]:
             arguments = [sys.executable, "-m", "raftq", "--url", cluster.text_url()]
             ended = subprocess.run([*arguments, *command.split()], capture_output=True, check=False)
             used_s = cpu_s(cluster["n1"].pid) - before_s
-            left = {(it.waiting, it.failed) for it in client.jobs.counts("/shop", limit=3 * queues)}
+            left = {
+                (count.waiting, count.failed)
+                for count in client.jobs.counts("/shop", limit=3 * queues)
+            }
             if ended.returncode or left != {(waiting, failed)}:
                 raise SystemExit(f"raftq {command} has a wrong result: {ended.stderr.decode()}")
             yield used_s * 1e6 / queues

@@ -68,7 +68,9 @@ class Partner:
         """Return how many calls were above a limit, by one of the two times of a call."""
         found = self.too_concurrent
         for seller in {ALL, *[call.seller for call in self.calls]}:
-            times = sorted(getattr(it, clock) for it in self.calls if seller in (ALL, it.seller))
+            times = sorted(
+                getattr(call, clock) for call in self.calls if seller in (ALL, call.seller)
+            )
             later = times[20 if seller == ALL else 5 :]
             found += sum(last - first < 1_000 for first, last in zip(times, later, strict=False))
         return found
@@ -85,8 +87,10 @@ async def run(cluster: LocalCluster, functions: list[Any], calls: int, *, kills:
     server = await asyncio.start_server(partner.serve, "127.0.0.1", 0)
     sellers = [f"s{number // 5 % SELLERS}" for number in range(calls)]
     inserts = [
-        raftq.Insert(functions[number % len(functions)].queue, {"seller": it}, group=it, kind="job")
-        for number, it in enumerate(sellers)
+        raftq.Insert(
+            functions[number % len(functions)].queue, {"seller": seller}, group=seller, kind="job"
+        )
+        for number, seller in enumerate(sellers)
     ]
     async with raftq.AsyncClient(cluster.text_url()) as client:
         await client.put_many(inserts)
@@ -119,7 +123,7 @@ def claim_cpu_s(groups: int) -> float:
     names = tuple(f"/market/{name}" for name in limited_app.NAMES)
     bounds = op.Settings(shared=True, max_running=1_000, max_running_per_group=100)
     log.apply([op.Configure(None, "", "/market/partner", bounds)])
-    log.apply([op.Configure(None, "", it, op.Settings(uses="/market/partner")) for it in names])
+    log.apply([op.Configure(None, "", name, op.Settings(uses="/market/partner")) for name in names])
 
     def insert(number: int) -> None:
         numbers = [next(ids) for _ in range(number)]
@@ -133,7 +137,7 @@ def claim_cpu_s(groups: int) -> float:
         began_s = time.process_time()
         claimed: Any = log.apply([op.Claim(None, "bench", names, 30_000, 1, False)] * BATCH)
         times.append(time.process_time() - began_s)
-        deletes = [op.Delete(it.tasks[0].id, it.tasks[0].version) for it in claimed]
+        deletes = [op.Delete(outcome.tasks[0].id, outcome.tasks[0].version) for outcome in claimed]
         log.apply([modify(deletes=tuple(deletes))])
     return min(times)
 

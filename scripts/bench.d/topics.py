@@ -67,7 +67,9 @@ async def round_s(
 ) -> float:
     """Insert into ``targets`` until ``queues`` have ``copies`` tasks, and return the CPU time for each of those."""
     orders = copies // len(queues)
-    inserts = [raftq.Insert(it, {"order": order}) for order in range(orders) for it in targets]
+    inserts = [
+        raftq.Insert(target, {"order": order}) for order in range(orders) for target in targets
+    ]
     began_s = cpu_s(pid)
     for at in range(0, len(inserts), BATCH):
         await client.put_many(inserts[at : at + BATCH])
@@ -89,7 +91,9 @@ async def copy_costs_s(url: str, pid: int, copies: int) -> list[float]:
             cases.append(([f"/cost/raftq-topics/to{count}"], queues[:count]))
             for queue in queues[:count]:
                 await client.subscriptions.add(cases[-1][0][0], queue)
-        rounds = [[await round_s(client, pid, *it, copies) for it in cases] for _ in range(ROUNDS)]
+        rounds = [
+            [await round_s(client, pid, *case, copies) for case in cases] for _ in range(ROUNDS)
+        ]
     return [median(times_s) for times_s in zip(*rounds, strict=True)]
 
 

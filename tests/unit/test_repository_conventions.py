@@ -28,6 +28,8 @@ UNFINISHED: Final = re.compile(
     r"(?:TO" r"DO|FIX" r"ME|X(?<!\wX)XX|NotImplemented" r"Error|mark\.sk" r"ip)\b"
 )
 
+# Spares the parsing of most modules.
+MAY_BIND_IT: Final = re.compile(r"\bit(?: in | :?=|[,:)])")
 WORD: Final = re.compile(r"\w+")
 COMMENT: Final = re.compile(r"#.*")
 # In docstrings: names in backquotes, and the errors that a section "Raises:" lists.
@@ -170,6 +172,21 @@ def test_modules_contain_no_todo_markers() -> None:
         f"{path}: {match[0]}"
         for path in modules()
         for match in UNFINISHED.finditer((ROOT / path).read_text("utf-8"))
+    ]
+    assert found == []
+
+
+def test_variables_are_named_for_what_they_hold() -> None:
+    sources = {
+        path: (ROOT / path).read_text("utf-8") for path in modules() if path.parts[0] != "tests"
+    }
+    found = [
+        f"{path}:{node.lineno} has a variable named 'it'"
+        for path, source in sources.items()
+        if MAY_BIND_IT.search(source)
+        for node in ast.walk(ast.parse(source))
+        if (isinstance(node, ast.Name) and node.id == "it")
+        or (isinstance(node, ast.arg) and node.arg == "it")
     ]
     assert found == []
 

@@ -159,7 +159,9 @@ def hosts_of(path: Path, kind: Literal["node", "client"]) -> list[str]:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         if any(uri.startswith(NODE_URI if kind == "node" else CLIENT_URI) for uri in uris):
-            return [str(it.value) for it in names if isinstance(it, x509.DNSName | x509.IPAddress)]
+            return [
+                str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)
+            ]
     raise WrongKindError(f"{path} is not a {kind}'s certificate; to replace it, delete it first")
 
 

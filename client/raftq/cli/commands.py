@@ -301,5 +301,9 @@ class LazyGroup(click.Group):
         for title, section in self.sections.items():
             with formatter.section(title):
                 formatter.write_dl(
-                    [(name, it.summary) for name, it in section.items() if not it.is_hidden]
+                    [
+                        (name, command.summary)
+                        for name, command in section.items()
+                        if not command.is_hidden
+                    ]
                 )

@@ -40,7 +40,7 @@ def follow(invocation: Invocation, client: Client, id_: str) -> bool:
 
 def _document(event: StreamEvent) -> object:
     fields = {name: getattr(event, name) for name in ("type", "cursor", "at", "step", "state")}
-    document = {name: it for name, it in fields.items() if it or name == "cursor"}
+    document = {name: value for name, value in fields.items() if value or name == "cursor"}
     return document | ({"value": value_json_of(event)} if event.type == "chunk" else {})
 
 

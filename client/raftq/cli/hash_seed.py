@@ -30,7 +30,7 @@ class Start:
     def use_shared_hash_seed(self, apps: Iterable[App]) -> None:
         """If the apps have workflows, execute the command again with the shared seed, unless the user has set one."""
         has_workflows = any(
-            spec_of(it).is_workflow for app in apps for it in app.functions.values()
+            spec_of(function).is_workflow for app in apps for function in app.functions.values()
         )
         chosen = self._environ.get("PYTHONHASHSEED")
         if not (has_workflows and self._is_command) or chosen == "random":

@@ -62,7 +62,9 @@ def _close_all(clients: _Clients) -> None:
         if (holder := reference()) is not None:
             clients.pop(loop, None)  # a generator cannot be closed twice at once
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(lambda it: asyncio.ensure_future(it.aclose()), holder)
+                loop.call_soon_threadsafe(
+                    lambda client: asyncio.ensure_future(client.aclose()), holder
+                )
 
 
 async def _hold(clients: _Clients, client: AsyncClient, itself: Callable[[], _Holder]) -> _Holder:

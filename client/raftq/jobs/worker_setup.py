@@ -158,7 +158,9 @@ def _limits_of(
 ) -> list[Limit]:
     """Return the shared limits that a worker stores: those that its functions use, and without ``only`` all others."""
     used = [limit for function in served.values() if (limit := spec_of(function).config.limit)]
-    declared = [] if is_partial else [it for app in apps for it in app_state(app).limits.values()]
+    declared = (
+        [] if is_partial else [limit for app in apps for limit in app_state(app).limits.values()]
+    )
     limits: dict[str, Limit] = {}
     for limit in (*used, *declared):
         if limits.setdefault(limit.path, limit) is not limit:

@@ -14,7 +14,9 @@ def quoted(text: str) -> str:
 
 def options_of(fields: Mapping[str, object]) -> str:
     """Return the quoted options for the fields of a request, such as ``--key-prefix 'a b'``."""
-    return " ".join(f"--{name.replace('_', '-')} {quoted(str(it))}" for name, it in fields.items())
+    return " ".join(
+        f"--{name.replace('_', '-')} {quoted(str(value))}" for name, value in fields.items()
+    )
 
 
 def command_line(command: str, *names: str, options: str = "") -> str:

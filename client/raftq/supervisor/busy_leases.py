@@ -40,15 +40,15 @@ class BusyLeases:
 
     async def renew_overdue(self, client: AsyncClient) -> int:
         """Renew only the leases that the worker should have renewed, because each new version costs it a request."""
-        claims = {it.task_id: it for it in self._shared.claims()}
+        claims = {claim.task_id: claim for claim in self._shared.claims()}
         if not claims:
             return 0
         tasks = await client.tasks(id=claims, claimant=client.claimant, omit_values=True)
-        held = [it for it in tasks if claims[it.id].is_current(it, client.claimant)]
-        self._cancelled = [claims[it.id] for it in held if it.cancelled]
+        held = [task for task in tasks if claims[task.id].is_current(task, client.claimant)]
+        self._cancelled = [claims[task.id] for task in held if task.cancelled]
         lease_s = self._shared.login.lease_s
         due_ms = await client.time() + lease_s * (1 - RENEW_LATEST) * 1_000
-        due = [it for it in held if it.at < due_ms]
+        due = [task for task in held if task.at < due_ms]
         for at in range(0, len(due), MAX_BATCH):
             await client.renew(due[at : at + MAX_BATCH], lease=lease_s)
         return len(due)

@@ -59,7 +59,7 @@ async def _change_after(services: WorkerServices, task: Task, claim: Claim, deat
     if count and task.kind != "workflow" and len(death.claims) == 1:
         queues = await services.client.queues(exact=task.queue)
         # Only a lease that expires makes the node apply its limit.
-        if all(count + 1 < (it.max_expired_leases or MAX_EXPIRED_LEASES) for it in queues):
+        if all(count + 1 < (queue.max_expired_leases or MAX_EXPIRED_LEASES) for queue in queues):
             (change,) = policy.retry_or_move(task, RetryError(death.cause)).modification.changes
             return change if change.queue else replace(change, expired_leases=count + 1)
     return task.change(

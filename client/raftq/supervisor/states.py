@@ -44,4 +44,6 @@ _PHASES: Final = {
 
 def phase_of(heartbeats: bytes) -> Phase:
     """Return the latest phase that any of these heartbeats reports."""
-    return max((it for beat, it in _PHASES.items() if beat in heartbeats), default=Phase.LOADING)
+    return max(
+        (phase for beat, phase in _PHASES.items() if beat in heartbeats), default=Phase.LOADING
+    )

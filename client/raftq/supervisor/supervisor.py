@@ -186,7 +186,9 @@ class WatchedWorker:
         elif code >= 0:
             how = f"exited with code {code}"
         else:
-            name = next((it.name for it in signal.Signals if it == -code), f"signal {-code}")
+            name = next(
+                (known.name for known in signal.Signals if known == -code), f"signal {-code}"
+            )
             how = f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
         cause = f"process {self.process.pid} on {socket.gethostname()} {how}"
         return self.process.shared.death(cause, self._overrun)
@@ -229,7 +231,8 @@ class Slot:
     def needs_worker(self, now: float, *, may_overlap: bool) -> bool:
         """Return whether a new worker should be started in this slot now. A restart always overlaps."""
         is_free = all(
-            (may_overlap and it.is_draining) or it is self.outdated for it in self.workers
+            (may_overlap and worker.is_draining) or worker is self.outdated
+            for worker in self.workers
         )
         count = sum(worker.phase is not Phase.SET_ASIDE for worker in self.workers)
         return is_free and count < MAX_SLOT_WORKERS and now >= self.restarts.next_at
@@ -323,7 +326,9 @@ class Supervisor:
                 if code is not None:
                     self._on_exit(slot, worker, code, now)
             slot.stop_outdated(now)
-        is_idle = any(it.is_idle for it in self.workers) and all(map(Slot.is_idle, self._slots))
+        is_idle = any(worker.is_idle for worker in self.workers) and all(
+            map(Slot.is_idle, self._slots)
+        )
         if is_idle and not self._is_stopping:
             _log.info("all processes are idle: stopping")
             self.stop(StopMode.DRAIN, now)
@@ -335,7 +340,7 @@ class Supervisor:
                 self._start_worker(slot, now)
             slot.limit_set_aside(now)
         # A worker that has started reports a death sooner than one that still imports its code.
-        for worker in sorted(self.workers, key=lambda it: not it.has_started):
+        for worker in sorted(self.workers, key=lambda worker: not worker.has_started):
             if not worker.is_draining and worker.health in {Health.RESPONSIVE, Health.SILENT}:
                 worker.process.shared.give_death(self._deaths)
 

@@ -86,7 +86,9 @@ class InMemoryApp:
             if limit is not None and (outages := limit_spec(limit).outages) is not None:
                 outages.reset()
         # Subscribe now, as if the app's workers had run before the test.
-        if subscribers := [it for it in app.functions.values() if spec_of(it).config.topics]:
+        if subscribers := [
+            function for function in app.functions.values() if spec_of(function).config.topics
+        ]:
             bridge_of(self._in_memory.client).run(
                 partial(declare_subscriptions, functions=subscribers)
             )

@@ -146,7 +146,7 @@ class ClusterIds:
         return ConnectionLost(f"{self._nodes[index].address}: no response in time")
 
     def _unconnected(self) -> list[int]:
-        return [index for index, it in enumerate(self._channels) if it.cluster_id is None]
+        return [index for index, channel in enumerate(self._channels) if channel.cluster_id is None]
 
     def _request(self, index: int) -> asyncio.Task[ConnectionLost | None]:
         request = self._requests.get(index)

@@ -42,14 +42,14 @@ def _raw_hint(hint: Any) -> Any:
 def _raw_struct(base: type[Struct]) -> type[Struct]:
     changed = [
         (
-            it.name,
+            info.name,
             raw,
             field(  # type: ignore[call-overload]
-                name=it.encode_name, default=it.default, default_factory=it.default_factory
+                name=info.encode_name, default=info.default, default_factory=info.default_factory
             ),
         )
-        for it in structs.fields(base)
-        if (raw := _raw_hint(it.type)) != it.type
+        for info in structs.fields(base)
+        if (raw := _raw_hint(info.type)) != info.type
     ]
     # Keyword-only fields would move to the end of an array.
     kw_only = not base.__struct_config__.array_like

@@ -202,7 +202,7 @@ def utc_offset_ms(schedule: Schedule, time_ms: int) -> int:
 def has_fixed_times(schedule: Schedule) -> bool:
     """Return whether a schedule runs at fixed times of day, instead of keeping its interval when the clocks change."""
     fields = schedule._line.split()  # noqa: SLF001 - the accessor
-    return len(fields) > 1 and not any(it.startswith("*") for it in fields[:-3])
+    return len(fields) > 1 and not any(field.startswith("*") for field in fields[:-3])
 
 
 def jitter_seed(function: str, key: str) -> str:

@@ -146,7 +146,8 @@ export class Worker {
       this.#wake();
     };
     const isSuspect = (task.expired_leases ?? 0) >= SUSPECT_EXPIRED_LEASES;
-    const isAlone = () => [...workers].every((it) => !it.#poll && it.#runs.size === (it === this ? 1 : 0));
+    const isAlone = () =>
+      [...workers].every((worker) => !worker.#poll && worker.#runs.size === (worker === this ? 1 : 0));
     if (isSuspect && suspectEnded) run.abort("shutdown", "another suspect runs first");
     // After a lost lease, the worker can get a job that it is still running. The new run then waits for the old one.
     const ended = run.execute(freeSlot, this.#latestRuns.get(task.id), isSuspect ? isAlone : undefined).finally(() => {

@@ -272,9 +272,9 @@ export function producerTests(port: number): void {
     );
     const [filter, outcomes, states] = [{ queue, group: "a" }, [] as string[], [] as unknown[]];
     for await (const page of client.pages("POST", "/v1/cancel", filter))
-      outcomes.push(...page.results.map((it) => it.outcome));
+      outcomes.push(...page.results.map((result) => result.outcome));
     for await (const page of client.pages("GET", "/v1/jobs", { queue, limit: 1 }))
-      states.push(...page.tasks.map((it) => it.state));
+      states.push(...page.tasks.map((task) => task.state));
     assert.deepEqual(outcomes, ["cancelled", "cancelled", "cancelled"]);
     assert.deepEqual(states.sort(), [...outcomes, "waiting"]);
   });
@@ -284,7 +284,7 @@ export function producerTests(port: number): void {
     await client.modify({ inserts: [1, 2, 3].map((value) => ({ queue, value })) });
     assert.equal((await client.request("GET", "/v1/tasks", { queue, limit: 2 })).more, true);
     for await (const page of client.pages("GET", "/v1/tasks", { queue, limit: 2 }))
-      values.push(...page.tasks.map((it) => it.value));
+      values.push(...page.tasks.map((task) => task.value));
     assert.deepEqual(values.sort(), [1, 2, 3]);
   });
 

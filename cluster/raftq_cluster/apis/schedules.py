@@ -363,7 +363,10 @@ async def list_schedules(
     beside = schedules_queue(path)
     queues = (await call(client, "queues", QueuesRequest(exact=[beside])))[1].queues
     names = sorted(
-        {*names, *[it.name for it in queues if it.role == "schedules" and it.name >= first]}
+        {
+            *names,
+            *[queue.name for queue in queues if queue.role == "schedules" and queue.name >= first],
+        }
     )
     position = position if names[:1] == [first] else FIRST_PAGE
     tasks: list[wire.Task] = []

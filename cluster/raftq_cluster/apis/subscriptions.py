@@ -42,7 +42,9 @@ async def _subscribe(client: ServiceApi, request: api.SubscribeRequest) -> Resul
     for permission, name in ((READ, topic), (INSERT, queue), (CHANGE, queue)):
         if not await client.allows(permission, name):
             raise refusal_of(forbidden(permission, name))
-    probes: list[op.Operation] = [op.Claim(None, "", (it,), 1, 1, False) for it in (topic, queue)]
+    probes: list[op.Operation] = [
+        op.Claim(None, "", (queue_name,), 1, 1, False) for queue_name in (topic, queue)
+    ]
     if client.shards and len(client.shards.split(probes, [topic, queue])) > 1:
         raise Refusal("invalid", f"{topic} and {queue} are in different shards", field="queue")
     set_by = client.tenant.removeprefix(op.UNLIMITED)
@@ -130,7 +132,7 @@ async def readable_subscriptions(
         if not path or is_under(doc.key, path) or is_under(doc.secondary_key, path)
     )
     names = await readable_names(
-        client, (it for doc in docs for it in (doc.key, doc.secondary_key))
+        client, (key for doc in docs for key in (doc.key, doc.secondary_key))
     )
     visible = [doc for doc in docs if doc.key in names or doc.secondary_key in names]
     return answer.index, [_subscription_of(doc) for doc in visible]

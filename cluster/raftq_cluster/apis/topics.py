@@ -31,7 +31,8 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     selected = [
         name
         for name in sorted({*by_topic, *(await service.read(TopicNames())).value})
-        if not path or any(is_under(it, path) for it in (name, *[s.queue for s in by_topic[name]]))
+        if not path
+        or any(is_under(queue, path) for queue in (name, *[s.queue for s in by_topic[name]]))
     ]
     names, more = cut(selected, request.limit)
     readable = await readable_names(service, names)
@@ -47,8 +48,13 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     return index, api.TopicsReply(topics=topics, more=more)
 
 
-def _subscriber_of(it: api.Subscription) -> api.Subscriber:
-    return api.Subscriber(queue=it.queue, in_code=it.in_code, set_by=it.set_by, since=it.since)
+def _subscriber_of(subscription: api.Subscription) -> api.Subscriber:
+    return api.Subscriber(
+        queue=subscription.queue,
+        in_code=subscription.in_code,
+        set_by=subscription.set_by,
+        since=subscription.since,
+    )
 
 
 async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> None:
@@ -79,7 +85,7 @@ async def _add_owed(service: ServiceApi, topic: api.TopicStatus) -> None:
 
 async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus) -> None:
     """Count the messages that found no subscriber. All are older than any subscription, so skip the later records."""
-    until = min([it.since + LEASE_MS for it in topic.subscribers], default=0)
+    until = min([subscriber.since + LEASE_MS for subscriber in topic.subscribers], default=0)
     search = SearchRequest(
         queue=topic.name, text=api.NO_SUBSCRIBER, until=until, limit=api.MAX_UNROUTED
     )

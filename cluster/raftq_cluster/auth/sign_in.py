@@ -81,7 +81,9 @@ def providers(signed: SignedTokens) -> list[Provider]:
 
 def _provider(issuer: Issuer) -> Provider:
     entry, metadata = issuer.entry, issuer.metadata
-    listed = [it for it in _USUAL_SCOPES if it in (metadata.scopes_supported or _USUAL_SCOPES)]
+    listed = [
+        scope for scope in _USUAL_SCOPES if scope in (metadata.scopes_supported or _USUAL_SCOPES)
+    ]
     scope = entry.scope or " ".join(["openid", *listed])  # a provider need not list all its scopes
     parameters = {"response_type": "code", "client_id": entry.client_id, "scope": scope}
     if metadata.claims_parameter_supported:  # some providers omit claims unless they are requested

@@ -76,7 +76,7 @@ def text_search(text: str, is_literal: bool = False) -> TextSearch:
     layouts = {in_json(text)} if is_literal else _respelled({text}, _LAYOUTS)
     spellings = layouts if is_literal else _respelled(layouts, _OPTIONAL_ESCAPES)
     return TextSearch(
-        text, tuple(sorted(layouts)), tuple({it.encode().lower() for it in spellings})
+        text, tuple(sorted(layouts)), tuple({spelling.encode().lower() for spelling in spellings})
     )
 
 

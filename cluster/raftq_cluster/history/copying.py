@@ -77,7 +77,9 @@ async def clear(database: Database, backup: Database) -> None:
 
 
 def _batches_of(source: Database) -> AsyncIterator[store.Batch]:
-    return batches(EVERYTHING, lambda it: source.read(store.batch_for_peer(it, is_complete=False)))
+    return batches(
+        EVERYTHING, lambda span: source.read(store.batch_for_peer(span, is_complete=False))
+    )
 
 
 def _count_and_first_time() -> SqlGenerator[tuple[int, int]]:

@@ -85,8 +85,12 @@ class Coverage(Struct, frozen=True):
 
     def with_evictions(self, evictions: Iterable[Eviction]) -> "Coverage":
         """Return the coverage after rows have been deleted early, here or on the peer that has filled a gap."""
-        newest_first = sorted(_merged([*self.evictions, *evictions]), key=lambda it: -it.through)
-        older = [it._replace(prefix=ALL_PREFIXES) for it in newest_first[MAX_EVICTIONS:]]
+        newest_first = sorted(
+            _merged([*self.evictions, *evictions]), key=lambda eviction: -eviction.through
+        )
+        older = [
+            eviction._replace(prefix=ALL_PREFIXES) for eviction in newest_first[MAX_EVICTIONS:]
+        ]
         return replace(self, evictions=_merged([*newest_first[:MAX_EVICTIONS], *older]))
 
     def with_restored(self, span: Span) -> "Coverage":
@@ -107,9 +111,9 @@ class Coverage(Struct, frozen=True):
         """Return the coverage without the gaps that ended before a time, because their rows would have expired."""
         # They remain as an eviction, so that a peer prefers a store that has their rows.
         old = [gap.through for gap in self.gaps if gap.until < ms]
-        old += [it.through for it in self.evictions if it.until < ms]
+        old += [eviction.through for eviction in self.evictions if eviction.until < ms]
         evictions = [Eviction(ALL_PREFIXES, through, 0) for through in old]
-        evictions += [it for it in self.evictions if it.until >= ms]
+        evictions += [eviction for eviction in self.evictions if eviction.until >= ms]
         gaps = tuple(gap for gap in self.gaps if gap.until >= ms)
         return replace(self, gaps=gaps, evictions=_merged(evictions))
 
@@ -119,7 +123,11 @@ class Coverage(Struct, frozen=True):
             Span(_LOWEST, self.restored.after, 0, self.restored.since),
             Span(self.restored.through, 0, self.restored.until, 0),
             *self.gaps,
-            *[Span(_LOWEST, it.through, 0, it.until) for it in self.evictions if is_complete],
+            *[
+                Span(_LOWEST, eviction.through, 0, eviction.until)
+                for eviction in self.evictions
+                if is_complete
+            ],
             Span(self.through, _HIGHEST, self.until, 0),
         ]
         after, since = wanted.after, wanted.since

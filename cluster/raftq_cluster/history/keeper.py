@@ -126,7 +126,7 @@ class History:
         self, selections: Mapping[str, store.DeletedRows], key: str, tenant: str, space: Space
     ) -> int:
         """Delete records on all nodes, under new unique ids and an idempotency key. Return how many this node had."""
-        orders, patterns = {}, [it.queue or "*" for it in selections.values()]
+        orders, patterns = {}, [selection.queue or "*" for selection in selections.values()]
         for id_, pattern in zip(selections, patterns, strict=True):
             last_expiry = await self.read(store.last_expiry(pattern), patterns=())
             expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
@@ -240,7 +240,7 @@ class History:
             while is_behind and self._recorder:
                 entries = self._recorder.take()
                 try:
-                    loaded = await _with_timelines([await _loaded(it) for it in entries])
+                    loaded = await _with_timelines([await _loaded(entry) for entry in entries])
                     while not await self._database.write(store.add_entries(loaded)):
                         pass
                 except (BackendError, asyncio.CancelledError):
@@ -327,7 +327,9 @@ async def _with_timelines(entries: list[Entry]) -> list[Entry]:
     """Convert the events in a thread if they are large, so that they hold up neither the loop nor a transaction."""
     journals = [event.journal for entry in entries for event in entry.events if event.journal]
     is_large = any(entry.size_bytes > LARGE_BYTES for entry in entries)
-    size_bytes = sum(len(chunk.value) for it in journals for chunk in it.chunks)
+    size_bytes = sum(len(chunk.value) for journal in journals for chunk in journal.chunks)
     if size_bytes <= _QUICK_JOURNAL_BYTES and not is_large:
         return entries
-    return await asyncio.to_thread(lambda: [it._replace(converted=it.rows()) for it in entries])
+    return await asyncio.to_thread(
+        lambda: [entry._replace(converted=entry.rows()) for entry in entries]
+    )

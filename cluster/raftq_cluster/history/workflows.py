@@ -58,12 +58,14 @@ def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> Rec
     steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
     signals = list(map(_signal, received[:MAX_ITEMS]))
     maps = [
-        replace(it, number=_bounded(it.number), name=_cut(it.name), items=_bounded(it.items))
-        for it in timeline.maps[:MAX_ITEMS]
+        replace(
+            map_, number=_bounded(map_.number), name=_cut(map_.name), items=_bounded(map_.items)
+        )
+        for map_ in timeline.maps[:MAX_ITEMS]
     ]
     waits = [
-        replace(it, names=list(map(_cut, it.names[:MAX_NAMES])))
-        for it in timeline.signal_waits[:MAX_ITEMS]
+        replace(wait, names=list(map(_cut, wait.names[:MAX_NAMES])))
+        for wait in timeline.signal_waits[:MAX_ITEMS]
     ]
     is_short = max(len(timeline.steps), len(received), len(timeline.signal_waits)) <= MAX_ITEMS
     is_complete = is_short and is_whole and timeline.has_all_waits
@@ -84,8 +86,8 @@ def _step(step: TimelineStep) -> Step:
         error=_cut(step.error),
         attempts=_bounded(step.child_attempts) or len(step.retries) + 1,
         retries=[
-            Retry(at=it.at, error=_cut(it.error), retry_at=it.retry_at)
-            for it in step.retries[-MAX_RETRIES:]
+            Retry(at=retry.at, error=_cut(retry.error), retry_at=retry.retry_at)
+            for retry in step.retries[-MAX_RETRIES:]
         ],
         undoes=_bounded(step.undoes),
         purpose=step.purpose,

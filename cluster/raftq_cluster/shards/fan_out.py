@@ -91,8 +91,8 @@ async def change_settings(
     Report one failure, but never ``unavailable`` if a shard may have succeeded.
     """
     responses = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
-    index, outcome = _preferred(responses, is_unknown, lambda it: not isinstance(it, Done))
-    is_partly_applied = any(isinstance(it, Done) for _, it in responses)
+    index, outcome = _preferred(responses, is_unknown, lambda answer: not isinstance(answer, Done))
+    is_partly_applied = any(isinstance(answer, Done) for _, answer in responses)
     if is_partly_applied and isinstance(outcome, NotDone):
         outcome = NotDone(UNKNOWN, f"only some shards have applied the change: {outcome.detail}")
     return index, outcome

@@ -156,7 +156,9 @@ class VerbRouter:
 
 def _is_local(verb: AsyncVerb, document: Any) -> bool:
     rule = verb.shards
-    return not isinstance(rule, Forward) or any(getattr(document, it) for it in rule.local_with)
+    return not isinstance(rule, Forward) or any(
+        getattr(document, field) for field in rule.local_with
+    )
 
 
 def _rule_of(verb: Verb) -> Forward:

@@ -241,7 +241,8 @@ def nats(nodes: int) -> Iterator[list[str]]:
 def measure(nodes: int, seconds: float, name: str) -> dict[Quantity, float]:
     """Measure a system on nodes that have seen no task before."""
     http, text = (
-        Quantity(f"{nodes} nodes, cycles over {it}", "cycles/s") for it in ("HTTP", "text")
+        Quantity(f"{nodes} nodes, cycles over {protocol}", "cycles/s")
+        for protocol in ("HTTP", "text")
     )
     if name != RAFTQ:
         with nats(nodes) as addresses:

@@ -17,4 +17,4 @@ def count_waiting(client: Client, queues: Sequence[str]) -> int:
 
 def purge(client: Client, queues: Sequence[str]) -> int:
     """Delete the unclaimed tasks, and return how many were deleted."""
-    return sum(client.delete_tasks(queue=it) for it in queues)
+    return sum(client.delete_tasks(queue=queue) for queue in queues)

@@ -275,7 +275,7 @@ FAILURES: Final = TableLayout(
     key="queue",
     columns=(
         # A task that will be retried has no origin, because it is still in its queue.
-        Column("origin", "QUEUE", lambda it, _: it.origin or it.queue, min_chars=16),
+        Column("origin", "QUEUE", lambda task, _: task.origin or task.queue, min_chars=16),
         _number_column("tasks", "TASKS"),
         Column("first", "FIRST", _optional_time_field("first"), spare=True),
         Column("last", "LAST", _optional_time_field("last"), spare=True),
@@ -390,18 +390,24 @@ TOPICS: Final = TableLayout(
     key="name",
     columns=(
         Column("name", "TOPIC", _field("name"), min_chars=24),
-        Column("backlog", "BACKLOG", lambda it, _: _count_text(it.backlog), right=True),
-        Column("delayed", "DELAYED", lambda it, _: _count_text(it.delayed), right=True, spare=True),
+        Column("backlog", "BACKLOG", lambda topic, _: _count_text(topic.backlog), right=True),
+        Column(
+            "delayed",
+            "DELAYED",
+            lambda topic, _: _count_text(topic.delayed),
+            right=True,
+            spare=True,
+        ),
         Column(
             "unrouted",
             "NO SUBSCRIBER",
-            lambda it, _: _count_text(it.unrouted) + "+" * it.more_unrouted,
+            lambda topic, _: _count_text(topic.unrouted) + "+" * topic.more_unrouted,
             right=True,
         ),
         Column(
             "subscribers",
             "SUBSCRIBERS",
-            lambda topic, _: " ".join(it.queue for it in topic.subscribers),
+            lambda topic, _: " ".join(subscriber.queue for subscriber in topic.subscribers),
             min_chars=24,
         ),
     ),

@@ -148,7 +148,9 @@ def _arguments_of(task: "Task") -> Any:
 def schedule_document(schedule: "ScheduleInfo") -> Document:
     """Describe a schedule. Its arguments are the user's, so no field in them is taken for a time."""
     lists = ("index", "next_times", "runs")
-    return _fields(schedule, tuple(it for it in schedule.__struct_fields__ if it not in lists))
+    return _fields(
+        schedule, tuple(name for name in schedule.__struct_fields__ if name not in lists)
+    )
 
 
 def function_counts_document(counts: "JobCounts") -> Document:

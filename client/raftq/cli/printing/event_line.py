@@ -21,7 +21,11 @@ def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str
         from raftq.wire.formats import encode
 
         return encode(event).decode()
-    names = [work_queue_of(it) if is_done_queue(it) else it for it in (event.queue, event.to) if it]
+    names = [
+        work_queue_of(queue) if is_done_queue(queue) else queue
+        for queue in (event.queue, event.to)
+        if queue
+    ]
     parts = [local_clock(event.at), f"{event.kind:<{_KIND_CHARS}}"]
     parts += [event.id] if event.id and with_id else []
     parts.append(" → ".join(dict.fromkeys(names)))

@@ -25,7 +25,7 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
     """Yield a line for each step, map, wait and signal, in the order of their times."""
     lines = list(_step_lines(workflow))
     lines += [(wait.started, 2, _wait_line(wait, workflow)) for wait in workflow.signal_waits]
-    lines += [(it.at, 0, _signal_line(it)) for it in workflow.signals]
+    lines += [(signal.at, 0, _signal_line(signal)) for signal in workflow.signals]
     for at, _, text in sorted(lines, key=lambda line: line[:2]):
         yield f"{local_clock(at)} {text}"
     if workflow.truncated:
@@ -34,7 +34,7 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
 
 def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
     """A map stands for its children, apart from the first that have failed. A wait stands for its timeout."""
-    maps, failed = {it.number: it for it in workflow.maps}, Counter[int]()
+    maps, failed = {map_.number: map_ for map_ in workflow.maps}, Counter[int]()
     for step in workflow.steps:
         if map_ := maps.pop(step.map, None):
             yield step.started, 1, _map_line(map_, step.number, workflow)
@@ -45,7 +45,9 @@ def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
 
 
 def _signal_line(signal: "ReceivedSignal") -> str:
-    value, reply = (shortened(json_text(it), _VALUE_CHARS) for it in (signal.value, signal.reply))
+    value, reply = (
+        shortened(json_text(shown), _VALUE_CHARS) for shown in (signal.value, signal.reply)
+    )
     text = f"     signal {signal.name}  {signal_summary(signal)}  {value}"
     return f"{text}  reply {reply}" if signal.state == "replied" else text
 
@@ -98,7 +100,9 @@ def _map_line(map_: "TimelineMap", first: int, workflow: "WorkflowReport") -> st
     counts = {"open": map_.open, "failed": map_.failed, "cancelled": map_.cancelled}
     text = f"{first:>3}  map {map_.name}  {map_.done} of {map_.items} done"
     text += "".join(f", {count} {state}" for state, count in counts.items() if count)
-    if waiting := next((it for it in workflow.steps if it.map == map_.number and it.reason), None):
+    if waiting := next(
+        (step for step in workflow.steps if step.map == map_.number and step.reason), None
+    ):
         text += f"  step {waiting.number} is {_state_text(waiting)}"
     if map_.ended:
         text += f" after {format_duration(max(0, map_.ended - map_.started))}"
@@ -126,7 +130,7 @@ def step_details(step: "TimelineStep") -> Iterator[tuple[str, list[str]]]:
     yield _task_label(step), step.child.splitlines()
     yield "worker", [] if step.child else step.worker.splitlines()
     yield "arguments", [] if step.kind == "timer" else [json_text(step.arguments)]
-    yield "retries", [f"{local_clock(it.at)} {it.error}" for it in step.retries]
+    yield "retries", [f"{local_clock(retry.at)} {retry.error}" for retry in step.retries]
     yield "result", [result] if (result := _result_text(step)) else []
     yield "error", step.error.splitlines()
 
@@ -151,7 +155,7 @@ def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
 
 def repeated_work(steps: Iterable["TimelineStep"]) -> str:
     """Return how many of the steps and children that a fork runs again have finished, or "" if none has."""
-    kinds = Counter(it.kind for it in steps if it.state == "done" and it.kind != "timer")
+    kinds = Counter(step.kind for step in steps if step.state == "done" and step.kind != "timer")
     counts = {("step", "steps"): kinds.pop("step", 0), ("child", "children"): kinds.total()}
     work = " and ".join(f"{count} {nouns[count > 1]}" for nouns, count in counts.items() if count)
     verb = "has" if sum(counts.values()) == 1 else "have"

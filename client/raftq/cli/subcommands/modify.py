@@ -51,7 +51,9 @@ def command(invocation: Invocation, file: BinaryIO) -> None:
         request.dry_run = invocation.dry_run = True
     key = invocation.idempotency_key or request.idempotency_key
     with invocation.client() as client:
-        modified = bridge_of(client).call(lambda it: send_modification(it, request, key))
+        modified = bridge_of(client).call(
+            lambda async_client: send_modification(async_client, request, key)
+        )
         _report(invocation, client, request, modified)
 
 
@@ -80,7 +82,7 @@ def _report(
         [*result.docs_inserted, *result.docs_changed, *result.doc_sets, *request.doc_deletes]
     )
     log_changes = len([*request.appends, *request.trims, *request.emits]) + sum(
-        it.accepted for it in result.posted
+        posted.accepted for posted in result.posted
     )
     changes_nothing = not (tasks or doc_changes or log_changes or request.deletes)
     for count, what in ((doc_changes, "docs"), (log_changes, "logs")):

@@ -244,7 +244,9 @@ def _parse_lines(queue: str, file: Iterable[str], options: TaskOptions) -> Itera
                 raise BadLine(f"line {number} of the input: {error.message}") from None
             first_lines.setdefault("JSON" if is_json else "text", number)
             if len(first_lines) > 1:
-                kinds = ", but ".join(f"line {it} is {kind}" for kind, it in first_lines.items())
+                kinds = ", but ".join(
+                    f"line {number} is {kind}" for kind, number in first_lines.items()
+                )
                 raise BadLine(f"{kinds}. To store each line as a string, pass --as text.")
         yield _Line(number, _make_insert(queue, value, options))
 

@@ -75,6 +75,10 @@ def command(
         queues = client.queues(**names, sort=sort, limit=limit)
         if len(queues) == limit < MAX_QUEUES:  # there may be more
             queues = client.queues(**names, sort=sort, limit=MAX_QUEUES)
-        queues = [it for it in queues if everything or it.name in exact or not is_internal(it.name)]
+        queues = [
+            queue
+            for queue in queues
+            if everything or queue.name in exact or not is_internal(queue.name)
+        ]
         now_ms = client.time() if printer.is_table else 0  # only tables show ages
         printer.rows(QUEUES, queues[:limit], now_ms=now_ms, total=len(queues), limit=MAX_QUEUES)

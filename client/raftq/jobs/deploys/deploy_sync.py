@@ -116,7 +116,9 @@ class DeploySync:
         """
         self._current_queues.clear()
         self.held_queues |= {
-            it.queue for it in self._declarations if it.limits and not it.record.external
+            declaration.queue
+            for declaration in self._declarations
+            if declaration.limits and not declaration.record.external
         }
         token = WAITS_FOR_CAPACITY.set(False)
         try:
@@ -128,7 +130,7 @@ class DeploySync:
             raise
         else:
             # Nodes accept subscriptions before the cluster is upgraded, but deliver nothing.
-            if any(it.record.has_subscribed for it in self._declarations):
+            if any(declaration.record.has_subscribed for declaration in self._declarations):
                 await self._check_log_format(client)
             for queue, function in self._functions.items():
                 if queue not in self._current_queues:
@@ -158,8 +160,16 @@ class DeploySync:
 
     async def _check_log_format(self, client: AsyncClient) -> None:
         """Raise InvalidRequest if the code declares something for which the cluster is too old."""
-        needs = [f"the limit {it.queue}" for it in self._declarations if it.is_limit]
-        needs += [f"on= of {it.queue}" for it in self._declarations if it.record.has_subscribed]
+        needs = [
+            f"the limit {declaration.queue}"
+            for declaration in self._declarations
+            if declaration.is_limit
+        ]
+        needs += [
+            f"on= of {declaration.queue}"
+            for declaration in self._declarations
+            if declaration.record.has_subscribed
+        ]
         if needs and (await client.cluster.status()).log_format < SHARING_FORMAT:
             raise InvalidRequest(
                 f"the cluster is too old for {needs[0]}: upgrade raftq on all nodes, and then run"
@@ -168,18 +178,31 @@ class DeploySync:
 
     async def _write(self, client: AsyncClient) -> None:
         await calls_of(client).learn_limits()
-        current = await self._update_records(client, {it: {} for it in self._declarations})
+        current = await self._update_records(
+            client, {declaration: {} for declaration in self._declarations}
+        )
         await self._release_outdated(client, current)
         await self._write_settings(client, current)
-        functions = [self._functions[it.queue] for it in current if not it.is_limit]
+        functions = [
+            self._functions[declaration.queue]
+            for declaration in current
+            if not declaration.is_limit
+        ]
         await declare_schedules(client, functions)
         await delete_removed_schedules(
-            client, [it for it in functions if it.queue not in self._current_queues]
+            client,
+            [function for function in functions if function.queue not in self._current_queues],
         )
-        subscribers = [self._functions[it.queue] for it in current if current[it].has_subscribed]
-        without_records = {it.queue for it in current if current[it].versions is None}
+        subscribers = [
+            self._functions[declaration.queue]
+            for declaration in current
+            if current[declaration].has_subscribed
+        ]
+        without_records = {
+            declaration.queue for declaration in current if current[declaration].versions is None
+        }
         await declare_subscriptions(client, subscribers, maybe_outdated=without_records)
-        self._current_queues = {it.queue for it in current}
+        self._current_queues = {declaration.queue for declaration in current}
 
     async def _release_outdated(self, client: AsyncClient, current: Records) -> None:
         """Stop holding the queues that other code configures, once they have a value for each limit of this code.
@@ -187,12 +210,16 @@ class DeploySync:
         A shared limit only has to exist. Otherwise newer code that changes it would stop this worker's functions.
         """
         held = self.held_queues
-        if outdated := [it for it in self._declarations if it.queue in held and it not in current]:
+        if outdated := [
+            declaration
+            for declaration in self._declarations
+            if declaration.queue in held and declaration not in current
+        ]:
             rows = {row.pattern: row for row in await client.settings()}
-            for it in outdated:
-                needed = {"shared"} if it.is_limit else it.limits.keys()
-                if needed <= _values_of(rows, it.queue).keys():
-                    held.discard(it.queue)
+            for declaration in outdated:
+                needed = {"shared"} if declaration.is_limit else declaration.limits.keys()
+                if needed <= _values_of(rows, declaration.queue).keys():
+                    held.discard(declaration.queue)
 
     async def _write_settings(self, client: AsyncClient, current: Records) -> None:
         """Write the queue settings of the current declarations where needed.
@@ -201,12 +228,12 @@ class DeploySync:
         is missing from its stored settings, or one of those has to be removed.
         """
         due = {
-            it: record.stored
-            for it, record in current.items()
-            if it.queue not in self._current_queues
-            or it.queue in self.held_queues
-            or it.limits.keys() - record.stored.keys()
-            or any(map(it.removes, record.stored))
+            declaration: record.stored
+            for declaration, record in current.items()
+            if declaration.queue not in self._current_queues
+            or declaration.queue in self.held_queues
+            or declaration.limits.keys() - record.stored.keys()
+            or any(map(declaration.removes, record.stored))
         }
         if written := due and await write_settings(client, due, self.held_queues):
             await self._update_records(client, written)
@@ -226,16 +253,18 @@ class DeploySync:
                 # settings are stored (``{}``), so that ``_write_settings`` writes them. After that, report them all as
                 # stored, so that only missing ones are written. The same goes for the limits of another app.
                 is_first = any(
-                    it.queue not in self._current_queues and not it.is_limit for it in declared
+                    declaration.queue not in self._current_queues and not declaration.is_limit
+                    for declaration in declared
                 )
                 if is_first and not any(declared.values()):
                     warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
                 current |= {
-                    it: FunctionRecord(
-                        stored={} if is_first else it.settings,
-                        has_subscribed=it.record.has_subscribed or (is_first and not it.is_limit),
+                    declaration: FunctionRecord(
+                        stored={} if is_first else declaration.settings,
+                        has_subscribed=declaration.record.has_subscribed
+                        or (is_first and not declaration.is_limit),
                     )
-                    for it in declared
+                    for declaration in declared
                 }
         return current
 
@@ -336,7 +365,7 @@ async def write_settings(client: AsyncClient, declared: Declared, held: set[str]
                 warn_about_retention(error, declaration.queue, history_ms)
         return {}
     written = {}
-    for declaration in sorted(declared, key=lambda it: not it.is_limit):
+    for declaration in sorted(declared, key=lambda declaration: not declaration.is_limit):
         queue, stored = declaration.queue, declared[declaration]
         if declaration.limits.get("uses") in held:
             held.add(queue)
@@ -344,7 +373,9 @@ async def write_settings(client: AsyncClient, declared: Declared, held: set[str]
         if queue not in rows and any(row.uses == queue for row in rows.values()):
             held.discard(queue)  # a limit in use exists, so the token only may not read it
             continue
-        members = [it.queue for it in declared if it.limits.get("uses") == queue]
+        members = [
+            declaration.queue for declaration in declared if declaration.limits.get("uses") == queue
+        ]
         try:
             changes = await _write_settings_of(client, declaration, stored, rows, members)
         except Overloaded as error:
@@ -462,7 +493,10 @@ def _warn_about_extra_settings(declaration: Declaration, current: dict[str, Any]
 
 
 def _permission_hint(queue: str, limits: dict[str, Any], members: list[str]) -> str:
-    commands = [_set_command(queue, limits), *[_set_command(it, {"uses": queue}) for it in members]]
+    commands = [
+        _set_command(queue, limits),
+        *[_set_command(member, {"uses": queue}) for member in members],
+    ]
     return (
         f"the token of this worker may not set the limits of {queue}. Ask an administrator"
         f" to set them once: {' && '.join(commands)}. To see them, the worker needs the read permission"

@@ -32,7 +32,11 @@ async def declare_subscriptions(
     for path in dict.fromkeys(function.app.path for function in functions):
         with suppress(PermissionDenied, ProtocolError):
             found = await client.subscriptions.list(path or "/")
-            stored |= {(it.topic, it.queue): it for it in found if it.queue in wanted}
+            stored |= {
+                (subscription.topic, subscription.queue): subscription
+                for subscription in found
+                if subscription.queue in wanted
+            }
     for queue, topics in wanted.items():
         for topic in topics:
             if (topic, queue) not in stored:

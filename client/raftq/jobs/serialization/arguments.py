@@ -313,7 +313,9 @@ class Arguments(Result):
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
         if header.topic:  # a subscriber takes the fields that it names, so a publisher can add one
-            document = {name: it for name, it in document.items() if name in self._allowed_keys}
+            document = {
+                name: value for name, value in document.items() if name in self._allowed_keys
+            }
         if not self._has_only_scalars(document):
             document = self._decode_by_hints(document, decode_hook, header, memo, text)
         if not self._is_decorated and document.keys() == self._plain_names:

@@ -155,14 +155,18 @@ class SignalLog:
         if any(hash(identity) in self._hashes for identity in wanted.keys() - self._only.keys()):
             return False
         self._only = wanted
-        self.by_identity = {it: signal for it, signal in self.by_identity.items() if it in wanted}
-        self.digests = {it: digest for it, digest in self.digests.items() if it in wanted}
-        kept = {(it.name, it.id, it.sender) for it in self.by_identity.values()}
+        self.by_identity = {
+            identity: signal for identity, signal in self.by_identity.items() if identity in wanted
+        }
+        self.digests = {
+            identity: digest for identity, digest in self.digests.items() if identity in wanted
+        }
+        kept = {(signal.name, signal.id, signal.sender) for signal in self.by_identity.values()}
         self.reply_metas = {key: meta for key, meta in self.reply_metas.items() if key in kept}
         self.by_number = {
-            number: it
-            for number, it in self.by_number.items()
-            if (it.name, it.id, it.sender) in kept
+            number: signal
+            for number, signal in self.by_number.items()
+            if (signal.name, signal.id, signal.sender) in kept
         }
         self._updates &= self.by_number.keys()
         self.signals, self.events = [], []

@@ -98,7 +98,9 @@ def shared_variables(step: Any, body: Iterable[CodeType], loop: BodyLoop) -> Sha
     cells: dict[str, CellType] = {}
     for function in functions:
         code = function.__code__
-        owners = [it for it in running if code.co_qualname.startswith(f"{it.co_qualname}.")]
+        owners = [
+            outer for outer in running if code.co_qualname.startswith(f"{outer.co_qualname}.")
+        ]
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if any(name in owner.co_cellvars for owner in owners):
                 cells[name] = cell

@@ -60,7 +60,7 @@ class _Finder:
         # Tasks that are put under a limit's own name use that limit too.
         names = [name, *self._members[name]]
         queues = await queue_stats(self._node, *names)
-        readable = [it for it in names if await self._service.allows(READ, it)]
+        readable = [name for name in names if await self._service.allows(READ, name)]
         waiting = [queue for queue in queues if queue.ready]
         if name in self.limits:
             reason = await self._of_limit(self.limits[name], waiting, readable)

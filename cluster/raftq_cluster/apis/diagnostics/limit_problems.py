@@ -37,7 +37,9 @@ async def limit_problems(
             since = min(queue.oldest_ready_at or now_ms for queue in held_back)
             problem = await _long_pause(service, wait, members, since, now_ms)
         if problem:
-            problems.append(replace(problem, tasks=sum(it.ready for it in held_back), queue=name))
+            problems.append(
+                replace(problem, tasks=sum(queue.ready for queue in held_back), queue=name)
+            )
         if len(problems) == MAX_PROBLEMS_PER_KIND:
             break
     return problems
@@ -58,7 +60,9 @@ async def _long_pause(
         )
     statistics = service.events().statistics()
     since = max(
-        since, statistics.complete_since, *[statistics.outcomes(it).ended_at for it in members]
+        since,
+        statistics.complete_since,
+        *[statistics.outcomes(member).ended_at for member in members],
     )
     if since >= now_ms - PROGRESS_MS:
         return None

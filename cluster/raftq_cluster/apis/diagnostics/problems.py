@@ -85,15 +85,16 @@ async def find_problems(
     write_problems = await commit_problems(service, status)
     status = service.cluster()  # refresh: the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_LISTED_QUEUES), stale=True)
-    queues = [it for it in answer.value if not only or it.name in only or it.uses in only]
+    queues = [
+        queue for queue in answer.value if not only or queue.name in only or queue.uses in only
+    ]
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if queue.claimable]
-    unserved = await unserved_queues(
-        service, _expecting_workers(claimable, workers), workers, now_ms
-    )
+    expecting = _expecting_workers(claimable, workers)
+    unserved = await unserved_queues(service, expecting, workers, now_ms)
     unpolled = _unpolled_functions(status, claimable, workers, now_ms)
     unpolled = [queue for queue in unpolled if not _has_recent_claims(service, queue)]
-    active = [it for it in queues if not is_on_hold(it) and role_of(it.name) != "schedules"]
+    active = [queue for queue in queues if _is_active(queue)]
     maybe_late = [queue for queue in active if queue not in unserved and queue not in unpolled]
     stuck, explained = await workflow_problems(service, now_ms, only)
     of_topics, postponed = await topic_problems(service, queues, now_ms, only)
@@ -119,6 +120,10 @@ async def find_problems(
     reported |= {queue.name for queue in queues if queue.uses in reported}
     problems += await outcome_problems(service, now_ms, only, reported)
     return answer.index, sorted(problems, key=urgency)
+
+
+def _is_active(queue: QueueStats) -> bool:
+    return not is_on_hold(queue) and role_of(queue.name) != "schedules"
 
 
 def _unreadable_state(refusal: Refusal) -> Problem:

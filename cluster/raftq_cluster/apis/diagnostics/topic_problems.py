@@ -52,7 +52,9 @@ async def topic_problems(
         await _not_enabled_problems(service, status, topics, subscriptions),
         await _unused_problems(service, status, subscriptions, stuck, now_ms),
     )
-    selected = ([it for it in kind if not only or it.queue in only] for kind in kinds)
+    selected = (
+        [problem for problem in kind if not only or problem.queue in only] for kind in kinds
+    )
     problems = [problem for kind in selected for problem in kind[:MAX_PROBLEMS_PER_KIND]]
     return problems, [(failure.queue, failure.error) for failure in failures]
 
@@ -115,8 +117,12 @@ async def _unused_problems(
         if not worker.ended_at or seen_at(worker) > now_ms - UNSERVED_MS
         for name in worker.queues
     }
-    unserved = [it for it in subscriptions if it.queue not in served]
-    declared = {it.queue for it in unserved if it.in_code and it.since < now_ms - UNSERVED_MS}
+    unserved = [subscription for subscription in subscriptions if subscription.queue not in served]
+    declared = {
+        subscription.queue
+        for subscription in unserved
+        if subscription.in_code and subscription.since < now_ms - UNSERVED_MS
+    }
     removed = await _removed_functions(service, declared, served)
     backlogs = {queue.name: queue for queue in stuck}
     return list(_unused(unserved, removed, backlogs, now_ms))
@@ -128,18 +134,20 @@ def _unused(
     backlogs: Mapping[str, QueueStats],
     now_ms: int,
 ) -> Iterator[Problem]:
-    for it in unserved:
-        queue = backlogs.get(it.queue)
+    for subscription in unserved:
+        queue = backlogs.get(subscription.queue)
         since = (queue and queue.oldest_ready_at) or 0
-        if it.in_code and it.queue in removed:
-            what = f"{it.queue} subscribes to {it.topic}, but no worker declares it any more"
+        if subscription.in_code and subscription.queue in removed:
+            what = f"{subscription.queue} subscribes to {subscription.topic}, but no worker declares it any more"
             why = "The workers of its app run without this function, and its copies pile up."
         elif queue and since < now_ms - LATE_MS and not (queue.claimed or is_on_hold(queue)):
-            what = f"{it.queue} subscribes to {it.topic}, but nothing takes its copies"
+            what = f"{subscription.queue} subscribes to {subscription.topic}, but nothing takes its copies"
             why = "They pile up. Once it is full, the messages wait in the topic too."
         else:
             continue
-        unsubscribe = command_line("raftq topics unsubscribe", it.topic, it.queue)
+        unsubscribe = command_line(
+            "raftq topics unsubscribe", subscription.topic, subscription.queue
+        )
         yield Problem(
             kind="subscription_unused",
             what=what,
@@ -147,7 +155,7 @@ def _unused(
             do=f"start a worker for it, or: {unsubscribe}",
             since=since,
             tasks=queue.ready if queue else 0,
-            queue=it.queue,
+            queue=subscription.queue,
         )
 
 

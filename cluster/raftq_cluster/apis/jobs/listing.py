@@ -318,7 +318,7 @@ async def _cut_siblings(
     families = await convert_rows(listed, lambda queue: queues_of(queue.function or queue.name))
     unlisted = set(chain.from_iterable(families)) - {queue.name for queue in listed}
     selects_all = not (exact or prefixes)
-    names = [it for it in unlisted if selects_all or it in exact or it.startswith(prefixes)]
+    names = [name for name in unlisted if selects_all or name in exact or name.startswith(prefixes)]
     found: list[Queue] = []
     for start in range(0, len(names), _MAX_EXACT_NAMES):
         some = names[start : start + _MAX_EXACT_NAMES]

@@ -28,7 +28,7 @@ export function exampleOf(exact = null) {
     if (!schema || depth > MAX_DEPTH || left < 0) return null
     const inner = (part) => example(part, depth + 1)
     const given = [schema.default, schema.const, ...listOf(schema.examples), ...listOf(schema.enum)]
-      .find((it) => it !== undefined)
+      .find((value) => value !== undefined)
     if (given !== undefined) return given
     if (schema.$ref) return inner(root.$defs?.[String(schema.$ref).split('/').at(-1)])
     const options = listOf(schema.anyOf ?? schema.oneOf ?? schema.allOf)

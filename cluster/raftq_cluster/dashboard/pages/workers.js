@@ -30,7 +30,7 @@ const job = (task) => html`
 const poolsByQueue = cached(async () => {
   const apps = new Set((await workers()).flatMap(({ queues: names, ended_at: end }) => (end ? [] : names.map(appOf))))
   const namespaces = [...apps].map((app) => `${app}/raftq-functions`)
-    .filter((it) => !missing(`read:${it}`)).slice(0, MAX_QUEUES)
+    .filter((namespace) => !missing(`read:${namespace}`)).slice(0, MAX_QUEUES)
   const found = await Promise.all(namespaces.map((namespace) => read('/v1/docs', { namespace, limit: MAX_LISTED })))
   return new Map(found.flatMap(({ docs }) => docs)
     .map((doc) => [`${appOf(doc.namespace)}/${doc.key}`, doc.value?.pool]))

@@ -98,8 +98,8 @@ def _bytes_of(attribute: Attribute) -> bytes:
 def attributes_size(attributes: Mapping[str, Attribute]) -> int:
     """Return how many bytes valid attributes add to the size of a message."""
     return sum(
-        len(name.encode()) + len(it.data_type) + len(_bytes_of(it))
-        for name, it in attributes.items()
+        len(name.encode()) + len(attribute.data_type) + len(_bytes_of(attribute))
+        for name, attribute in attributes.items()
     )
 
 

@@ -55,7 +55,9 @@ def routes(responses: Responses, origin: str = "") -> list[Route]:
     handler = partial(_handle, responses, Shared(), origin)
     refusal_response = partial(_refusal_response, responses)
     posts = [Route("POST", path, handler, refusal_response, _secret_of) for path in PATHS]
-    gets = [it._replace(method="GET", parameter="Action" * (it.path == "/")) for it in posts]
+    gets = [
+        route._replace(method="GET", parameter="Action" * (route.path == "/")) for route in posts
+    ]
     return posts + gets
 
 

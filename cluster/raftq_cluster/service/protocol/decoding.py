@@ -48,7 +48,11 @@ def _parts_type(request: Any) -> Any:
     if request is ModifyRequest:
         lists = [field.name for field in fields(request) if get_origin(field.type) is list]
         return defstruct("Parts", [(name, list[SkippedPart], []) for name in lists])
-    inner = [(it.name, _parts_type(it.type)) for it in fields(request) if it.type is ModifyRequest]
+    inner = [
+        (field.name, _parts_type(field.type))
+        for field in fields(request)
+        if field.type is ModifyRequest
+    ]
     return defstruct("Request", inner) if inner else None
 
 

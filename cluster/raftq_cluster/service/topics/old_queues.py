@@ -52,7 +52,9 @@ async def check_upgrade(
 
 def check_import(records: Sequence[Record]) -> None:
     """Raise ``import_refused`` if these records of an export from before topics have a queue with the name of one."""
-    if names := {it[1] for it in records if it[0] == QUEUE and is_topic(work_queue_of(it[1]))}:
+    if names := {
+        record[1] for record in records if record[0] == QUEUE and is_topic(work_queue_of(record[1]))
+    }:
         raise Refusal(
             "import_refused",
             f"the file is from before topics, and nodes would now take {_listed(names)} for one, and finish its"

@@ -205,7 +205,7 @@ class ReadIndex:
         for confirmed in self._applying:
             if confirmed.read_index > commit:
                 self._new_reads += confirmed.reads
-        self._applying = [it for it in self._applying if it.read_index <= commit]
+        self._applying = [read for read in self._applying if read.read_index <= commit]
 
     def release(self, applied: int) -> None:
         """Complete the reads whose confirmed index is at most ``applied``."""

@@ -61,13 +61,16 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
             )
             group_tokens = group_rates.available_tokens(state, queue, group)
             budgets[name, group] = _Budget(queue.group_free_slots(group), group_tokens)
-        fits = [budgets[name, it].charge(needs_token) for it in (None, group)]
+        fits = [budgets[name, scope].charge(needs_token) for scope in (None, group)]
         # Only a claim can wait for its turn at a shared limit. So a change can only resume an expired lease there.
         if needs_token:
             fits.append(not queue_controls.settings_of(state, name).uses)
         elif (limit := task.queue.limit) is not None:
-            for it, slots in ((None, limit.free_slots()), (group, limit.group_free_slots(group))):
-                budget = shared_budgets.setdefault((limit.name, it), _Budget(slots, 0))
+            for scope, slots in (
+                (None, limit.free_slots()),
+                (group, limit.group_free_slots(group)),
+            ):
+                budget = shared_budgets.setdefault((limit.name, scope), _Budget(slots, 0))
                 fits.append(budget.charge(needs_token))
         if not all(fits):
             failed.append(FailedPart(CHANGE, position, task.id, CLAIMED, task.version))

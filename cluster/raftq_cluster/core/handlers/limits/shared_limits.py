@@ -53,7 +53,11 @@ def _why_no_limit(state: State, row: SettingsRow, *, is_new: bool) -> str:
     name = row.pattern
     if is_new and (name in state.docs.functions or name in state.queues):
         return f"{name} is a queue: give the limit a name of its own"
-    others = [it for it in row._fields if it not in _OF_LIMITS and getattr(row, it) is not None]
+    others = [
+        field
+        for field in row._fields
+        if field not in _OF_LIMITS and getattr(row, field) is not None
+    ]
     return (
         f"{name} is a limit, so it cannot have {others[0]}: set that for a queue" if others else ""
     )

@@ -85,7 +85,7 @@ export function historyCharts({ periods, hours, from, to }, isFiltered) {
     {
       title: `Throughput ${per}`,
       headline: key('good', 'finished', count(sum(periods, 'finished'))),
-      series: [['good', 'finished', (it) => it.finished]],
+      series: [['good', 'finished', (period) => period.finished]],
       format: count,
     },
     {
@@ -93,13 +93,16 @@ export function historyCharts({ periods, hours, from, to }, isFiltered) {
       headline: [
         key('bad', 'failed', count(sum(periods, 'failed'))), key('retried', 'retried', count(sum(periods, 'retried'))),
       ],
-      series: [['retried', 'failed or retried', (it) => it.failed + it.retried], ['bad', 'failed', (it) => it.failed]],
+      series: [
+        ['retried', 'failed or retried', (period) => period.failed + period.retried],
+        ['bad', 'failed', (period) => period.failed],
+      ],
       format: count,
     },
     {
       title: 'Run time',
       headline: p50 !== undefined && [key('p50', 'p50', formatElapsed(p50)), key('p95', 'p95', formatElapsed(p95))],
-      series: [['p95', 'p95', (it) => it.p95_ms ?? 0], ['p50', 'p50', (it) => it.p50_ms ?? 0]],
+      series: [['p95', 'p95', (period) => period.p95_ms ?? 0], ['p50', 'p50', (period) => period.p50_ms ?? 0]],
       format: formatElapsed,
     },
   ].map((each) => chart(each, range))}</div>
