@@ -86,6 +86,19 @@ groups:
           summary: "{{ $labels.node }} is running, but cannot serve"
           description: Usually it is far behind the leader, because its CPU, disk or network is too slow. `raftq check` says why.
 
+      - alert: RaftqLearnerBehind
+        # A number of entries says little by itself, so compare it with the entries of the last 30 seconds.
+        expr: >-
+          max by (cluster, node) (raftq_learner_lag_entries)
+          > on (cluster) group_left () (
+            max by (cluster) (raftq_raft_applied_index) - max by (cluster) (raftq_raft_applied_index offset 30s)
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The learner {{ $labels.node }} is more than 30 seconds behind"
+          description: A failover to it would lose the writes of that time. Check its network, disk and CPU (docs/second-site.md).
+
       - alert: RaftqNodeWarning
         # Both severities count, because a store at its limit alternates between them.
         expr: max by (cluster, node) (raftq:problems{kind="node_warning"}) > 0

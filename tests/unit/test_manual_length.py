@@ -5,7 +5,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 MAX_README_WORDS: Final = 1_000
-MAX_MANUAL_WORDS: Final = 72_000
+MAX_MANUAL_WORDS: Final = 73_000
 GENERATED: Final = "<!-- Written by scripts/generate reference: do not edit. -->"
 
 

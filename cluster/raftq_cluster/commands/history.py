@@ -144,10 +144,15 @@ def carry_over(
                 shutil.copy(source, f"{new}{suffix}")
         with closing(survivor.store.values):
             asyncio.run(_continue_in(new, survivor, events, cluster_id))
-    except (OSError, BackendError) as error:
+        files = DiskFiles()
+        with closing(files.open(new)) as file:
+            file.sync()
+        files.sync_directory(new.parent)
+        files.sync_directory(new_dir)
+    except (OSError, BackendError, StorageError) as error:
         shutil.rmtree(new.parent, ignore_errors=True)
         click.echo(
-            f"The job history was NOT copied: {error}. Keep {old_dir}, and see raftqd history --help."
+            f"The job history was NOT copied: {error}. Keep the old files, and see raftqd history --help."
         )
     else:
         click.echo("The job history was copied.")

@@ -240,6 +240,11 @@ def _check_peers(settings: Settings, origins: Mapping[str, str]) -> None:
             f"{_origin_or_flag('peer', origins)}: {settings.peer} can be reached from other machines: give"
             " --peer-cert, --peer-key and --peer-ca, or pass --insecure if the network is trusted"
         )
+    if settings.learner and (settings.initial_cluster or settings.join in {"", JOIN_WAIT}):
+        raise _usage_error(
+            f"{_origin_or_flag('learner', origins)} needs --join with the peer addresses of the cluster,"
+            " and no --initial-cluster"
+        )
     if settings.initial_cluster and settings.join == JOIN_WAIT:
         raise _usage_error(
             "--join wait cannot be combined with --initial-cluster: name nodes of the cluster"

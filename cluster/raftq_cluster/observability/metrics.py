@@ -235,6 +235,7 @@ class _StateCollector(Collector):
         if self.reading is None:
             return
         yield from _node_metrics(self.reading, self._version)
+        yield _learner_lag_metric(self.reading.status)
         yield from _storage_metrics(self.reading)
         yield _unauthenticated_metric(self.reading)
         yield from _sweep_metrics(self.reading.sweeps)
@@ -287,6 +288,17 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
             member.verified,
         )
         yield from _clock_metrics(member)
+
+
+def _learner_lag_metric(status: Status) -> GaugeMetricFamily:
+    """Return the lag of each learner. Only the leader exports it, because another node may itself be behind."""
+    help_text = "Committed log entries that a learner lacks, as the leader sees it."
+    family = GaugeMetricFamily("raftq_learner_lag_entries", help_text, labels=["node"])
+    if status.leader == status.node:
+        for member in status.members:
+            if not member.is_voter:
+                family.add_metric([member.id], member.lag)
+    return family
 
 
 def _storage_metrics(reading: Reading) -> Iterator[_Family]:

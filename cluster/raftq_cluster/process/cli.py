@@ -187,19 +187,27 @@ def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
 
 
 @raftqd.command("force-new-cluster")
-@click.argument("new_dir", metavar="NEW_DIR")
+@click.argument("new_dir", metavar="[NEW_DIR]", required=False)
 @click.option("--yes", "-y", is_flag=True, help="do not ask for confirmation")
 @settings_flags
 @click.pass_context
-def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **options: Any) -> None:
+def force_new_cluster(
+    ctx: click.Context, /, *, new_dir: str | None, yes: bool, **options: Any
+) -> None:
     """Make a single-node cluster after a permanent loss of quorum.
 
-    Stop the node first. Its tasks and job history are copied from its --data-dir to NEW_DIR. Then start it
-    on NEW_DIR. The old directory is left unchanged.
+    Stop the node first, and run this as its user, with its settings. The new cluster gets its tasks and job
+    history, and the old files move to a subdirectory of --data-dir. If the command is interrupted, repeat it.
+    With NEW_DIR, the new cluster is written there instead, and --data-dir is left unchanged.
+
+    The other members of the old cluster stop for good when they reach the new one.
     """
     from raftq_cluster.commands.force_new_cluster import force  # noqa: PLC0415 - only for this command
 
-    force(load_settings(_merge_flags(ctx, options)).settings, Path(new_dir), assume_yes=yes)
+    if new_dir == "":  # such as an unset variable, which must not select the recovery in place
+        raise click.UsageError("NEW_DIR is empty")
+    settings = load_settings(_merge_flags(ctx, options)).settings
+    force(settings, None if new_dir is None else Path(new_dir), assume_yes=yes)
 
 
 @raftqd.command("recover")

@@ -159,3 +159,19 @@ tests:
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="RaftqValuesDamaged", severity="critical"}', value: 1}
+
+  - name: a learner that keeps up with a heavy load, one that has stopped, and one of an idle cluster
+    interval: 15s
+    input_series:
+      - {series: 'raftq_raft_applied_index{cluster="c", instance="a"}', values: 0+15000x20}
+      - {series: 'raftq_learner_lag_entries{cluster="c", instance="a", node="near"}', values: 500x20}
+      - {series: 'raftq_learner_lag_entries{cluster="c", instance="a", node="stopped"}', values: 0+15000x20}
+      - {series: 'raftq_raft_applied_index{cluster="idle", instance="b"}', values: 7x20}
+      - {series: 'raftq_learner_lag_entries{cluster="idle", instance="b", node="even"}', values: 0x20}
+      - {series: 'raftq_learner_lag_entries{cluster="idle", instance="b", node="one-short"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (node) (ALERTS{alertstate="firing", alertname="RaftqLearnerBehind"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{node="stopped"}', value: 1}
+          - {labels: '{node="one-short"}', value: 1}

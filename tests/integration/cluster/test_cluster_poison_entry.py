@@ -29,7 +29,9 @@ def test_recover_with_the_command_from_the_fatal_message_keeps_all_acknowledged_
     assert "Skipped operations: 1. Recovered tasks: 20." in result.stdout
 
     peer = free_address()
-    first = NodeProcess(tmp_path / f"{leader}-recovered", "--peer", peer, program=PROGRAM)
+    first = NodeProcess(
+        tmp_path / f"{leader}-recovered", "--peer", peer, "--join", "wait", program=PROGRAM
+    )
     second = NodeProcess(tmp_path / "n4", "--join", peer, program=PROGRAM)
     third = NodeProcess(tmp_path / "n5", "--join", peer, program=PROGRAM)
     with first, second, third, raftq.Client(third.text_url) as client:

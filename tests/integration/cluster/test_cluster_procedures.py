@@ -50,7 +50,7 @@ def replace_a_node(site: Site) -> After:
 
 def with_second_node(site: Site) -> After:
     """Start the directory ``new``, and add a node to it."""
-    first = site.node("new", "--peer", peer := free_address())
+    first = site.node("new", "--peer", peer := free_address(), "--join", "wait")
     assert has_no_gaps(first)
     second = site.node("joined", "--join", peer)
     until(lambda: has_no_gaps(second), "the second node has filled its history")

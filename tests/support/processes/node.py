@@ -71,6 +71,11 @@ class NodeProcess:
         self._env.setdefault("XDG_CONFIG_HOME", str(self.data_dir.parent))
         self._start = subprocess.Popen if self._before else _start_with(env)
 
+    def add_flags(self, *flags: str) -> Self:
+        """Add flags for later starts."""
+        self._flags += flags
+        return self
+
     def start(self) -> Self:
         """Start the node and wait until it is ready.
 

@@ -58,6 +58,9 @@ class GroupNetwork:
         """Accept ``after`` frames and refuse the next one, as a full send buffer does."""
         self._refusals.extend([False] * after + [True])
 
+    async def wait_until_tried(self) -> None:
+        """Return at once: the group's nodes are always connected."""
+
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         del addresses
 

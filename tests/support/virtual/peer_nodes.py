@@ -7,7 +7,12 @@ import asyncio
 import random
 from typing import Any, Self
 
-from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
+from raftq_cluster.backends.raft.transport.api import (
+    NodeRejectedError,
+    PeerError,
+    PeerIdentity,
+    RolledBackError,
+)
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
 from raftq_cluster.backends.raft.transport.trust import Secret, Trust
@@ -49,8 +54,8 @@ class Owner:
     def check_rollback(self, peer: PeerIdentity) -> str:
         return self.lost and f"{self.lost} {peer.log_end}"
 
-    def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
-        self.rejections.append((why, is_rolled_back))
+    def on_rejected(self, rejection: NodeRejectedError) -> None:
+        self.rejections.append((str(rejection), isinstance(rejection, RolledBackError)))
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         if frame == b"poison":

@@ -93,7 +93,7 @@ class RaftCluster:
     def make(self, node_id: str, plan: Plan | None = None) -> RaftBackend:
         loop = asyncio.get_running_loop()
         self.addresses.setdefault(node_id, free_address())
-        self.plans[node_id] = plan or self.plans.get(node_id, Standalone())
+        self.plans[node_id] = self.plans.get(node_id, Standalone()) if plan is None else plan
         host, _, port = self.addresses[node_id].rpartition(":")
         random = Random(f"{node_id}{len(self.fatal.get(node_id, []))}{loop.time()}")
         fatal = self.fatal.setdefault(node_id, [])
@@ -160,6 +160,12 @@ class RaftCluster:
         async with asyncio.timeout(WAIT_S):
             await backend.start()
         return backend
+
+    async def grow_from(self, node_id: str) -> RaftBackend:
+        """Found a cluster of one node, and restart that with ``--join wait``, so that others can join."""
+        await self.start(node_id, Standalone())
+        await self.end(node_id)
+        return await self.start(node_id, JoinCluster(()))
 
     async def join(self, node_id: str, through: str) -> RaftBackend:
         return await self.start(node_id, JoinCluster((self.addresses[through],)))

@@ -14,8 +14,7 @@ from tests.support.virtual.raft_operations import put
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.poison_entry import Recovery
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
-from raftq_cluster.backends.raft.membership.plans import Standalone
-from raftq_cluster.backends.raft.node import node as raft_node
+from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.queries import Digest
@@ -41,7 +40,7 @@ async def recover_on(cluster, node_id, index):
     survivor = read_survivor(cluster.disks[node_id], DIRECTORY, Recovery(index))
     cluster.disks[node_id] = VirtualDisk()
     write_new_cluster(cluster.disks[node_id], DIRECTORY, survivor, Random(1))
-    cluster.plans[node_id] = Standalone()
+    cluster.plans[node_id] = JoinCluster(())
     await cluster.start(node_id)
 
 
@@ -133,16 +132,15 @@ async def test_recovery_keeps_writes_that_nodes_without_the_bug_acknowledged(clu
     assert tasks_of(cluster, follower) == {"a", "b"}
 
 
-async def test_recovered_cluster_refuses_a_node_on_its_old_directory(cluster, monkeypatch, caplog):
-    monkeypatch.setattr(raft_node, "LEADER_WAIT_S", 0.1)
+async def test_recovered_cluster_refuses_a_node_on_its_old_directory(cluster, monkeypatch):
     raise_on_poison_tasks(monkeypatch)
     await cluster.form(3)
     leader, was_down = await cluster.some_leader(), cluster.follower()
     await cluster.end(was_down)
     await cluster.do(leader, POISON)
     await recover_on(cluster, leader, cluster.running(leader).applier.poison.index)
-    await cluster.start(was_down)
+    with pytest.raises(StartError, match="was replaced by a forced recovery"):
+        await cluster.start(was_down)
+    del cluster.backends[was_down]
     await cluster.do(leader, put("new"))
-    await cluster.until(lambda: f"node {was_down} belongs to cluster" in caplog.text)
-    assert not cluster.backends[was_down].status().ready
-    assert tasks_of(cluster, was_down) == set()
+    assert "new" in tasks_of(cluster, leader)

@@ -20,7 +20,7 @@ def run(tmp_path, monkeypatch):
     )
 
 
-def make_old_directory(tmp_path, *addresses):
+def make_old_directory(tmp_path, *addresses, first_index=0):
     """Make the directory of the last of these members, as it is before its first start."""
     ids = [f"n{number + 1}" for number in range(len(addresses))]
     members = [Member(*row, voter=True) for row in zip(ids, addresses, strict=True)]
@@ -31,6 +31,7 @@ def make_old_directory(tmp_path, *addresses):
             node_id=ids[-1],
             data_dir_id="0" * 16,
             first_members=encode_members(members),
+            first_index=first_index,
         )
     )
     data_dir.close()
@@ -68,6 +69,11 @@ def test_force_new_cluster_requires_confirmation(run, tmp_path):
 def test_force_new_cluster_refuses_single_member_cluster(run, tmp_path):
     make_old_directory(tmp_path, free_address())
     assert "n1 is the only member of its cluster already: start it" in run("--yes").stderr
+
+
+def test_force_new_cluster_refuses_node_that_has_never_caught_up(run, tmp_path):
+    make_old_directory(tmp_path, free_address(), free_address(), first_index=7)
+    assert "n2 has never caught up with its cluster" in run("--yes").stderr
 
 
 def test_force_new_cluster_refuses_while_node_runs(run, tmp_path):

@@ -66,7 +66,7 @@ def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
     samples = {"http": "[::1]:9", "text": "localhost:9", "backend": "memory", "insecure": "true"}
     samples |= {"ack_terminator": "space", "sqs_origin": "https://h:8"}
     samples |= {"log_level": "debug", "log_format": "json", "node_id": "n9", "data_dir": "d"}
-    samples |= {"peer": "[::1]:8", "peer_advertise": "h:1", "join": "h:1,h:2"}
+    samples |= {"peer": "[::1]:8", "peer_advertise": "h:1", "join": "h:1,h:2", "learner": "true"}
     samples |= {"initial_cluster": "a=h:1,b=h:2", "drain_ms": "30s", "max_clock_skew_ms": "30"}
     samples |= {"postgres_dsn": "postgresql://h/d", "postgres_schema": "s", "postgres_poll": "true"}
     together = (("peer_cert", "peer_key", "peer_ca"), ("tls_cert", "tls_key", "tls_ca"))
@@ -88,6 +88,8 @@ def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
         others = dict.fromkeys({"shards", "shard"} - {option.name}, "f")
     if option.name == "authorize":
         others = {"tokens": "f"}
+    if option.name == "learner":
+        others = {"join": "h:1"}
     (tmp_path / "raftq.toml").write_text(f"{option.key} = {toml}\n")
     from_file = loaded(tmp_path, **others)
     from_variable = loaded(tmp_path / "empty", env={option.variable: raw}, **others)
@@ -255,6 +257,9 @@ def test_address_parse_round_trips():
         ({"shard": "mail"}, "--shards and --shard belong together"),
         ({"postgres_dsn": "postgresql://h/d"}, "needs --backend postgres"),
         ({"postgres_schema": "a;b"}, "is not a name of at most 50 lowercase letters"),
+        ({"learner": "true"}, "--learner needs --join with the peer addresses"),
+        ({"learner": "true", "join": "wait"}, "--learner needs --join with the peer addresses"),
+        ({"learner": "true", "join": "a:1", "initial_cluster": "a=a:1"}, "no --initial-cluster"),
         ({"join": "nowhere"}, "--join: 'nowhere' is not HOST:PORT"),
         ({"initial_cluster": "a=h:1,a=h:2"}, "with each id and address once"),
         ({"initial_cluster": "a=h:1,b=h:1"}, "with each id and address once"),

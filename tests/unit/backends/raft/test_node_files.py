@@ -16,7 +16,7 @@ from raftq_cluster.backends.raft.storage.store import Store
 async def test_open_cancelled_during_load_closes_store(monkeypatch):
     closed = []
     monkeypatch.setattr(Store, "close", lambda _store: closed.append(True))
-    monkeypatch.setattr(node_files, "check_plan", lambda *_: opening.cancel())
+    monkeypatch.setattr(node_files, "check_plan", lambda *_, **__: opening.cancel())
     env = NodeEnvironment(files=VirtualDisk(), in_thread=run_soon)
     opening = asyncio.ensure_future(node_files.open_files(DIRECTORY, "n1", env, PeerHandler(1)))
     await asyncio.wait([opening])

@@ -236,7 +236,7 @@ async def test_briefly_absent_follower_catches_up_without_snapshot():
 
 async def test_standalone_node_with_tasks_grows_to_three():
     cluster = RaftCluster()
-    await cluster.start("n1")
+    await cluster.grow_from("n1")
     await cluster.do("n1", put("kept"))
     await cluster.join("n2", "n1")
     await cluster.join("n3", "n2")

@@ -16,6 +16,8 @@ from tests.support.processes.node import REPOSITORY
 
 from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq_cluster.apis.diagnostics import verbs
+from raftq_cluster.backends.status import Load, MemberStatus, Status
+from raftq_cluster.observability.metrics import Metrics, Reading
 from raftq_cluster.servers.http import operator_endpoints
 
 OF_PROMETHEUS: Final = {"instance", "job"}
@@ -54,6 +56,13 @@ def asked_for(node: Any, by: frozenset[str] = frozenset()) -> Iterator[tuple[str
             yield from asked_for(part, by)
 
 
+def of_leader_with_learner() -> Iterator[Any]:
+    learner = MemberStatus("far", "learner", "", "", "", 7, 0, 0, "1", is_voter=False)
+    status = Status("c", "n1", "raft", "disk", 1, "n1", 7, members=(learner,))
+    text, _ = Metrics("1").render(Reading(Load(0, 0, 0, 0), status, [], 0, 0, 0), "")
+    return text_string_to_metric_families(text.decode())
+
+
 async def shown() -> set[tuple[str, frozenset[str]]]:
     """Return the metrics of a node that has something to do, with their labels."""
     async with serving() as node, node.peer() as peer:
@@ -64,7 +73,7 @@ async def shown() -> set[tuple[str, frozenset[str]]]:
         await peer.ask("POST", "/v1/modify", document={"deletes": [done]})
         text = (await peer.ask("GET", "/metrics")).body.decode()
     found = {UP}
-    for family in text_string_to_metric_families(text):
+    for family in [*text_string_to_metric_families(text), *of_leader_with_learner()]:
         found |= {(family.name, frozenset())}
         found |= {(sample.name, frozenset(sample.labels)) for sample in family.samples}
     return found

@@ -86,6 +86,17 @@ def test_metrics_count_state_comparisons() -> None:
     assert "raftq_state_comparisons_total 3.0" in lines
 
 
+@pytest.mark.parametrize(
+    ("leader", "expected"), [("n1", ['raftq_learner_lag_entries{node="far"} 4.0']), ("n2", [])]
+)
+def test_metrics_of_leader_have_lag_of_each_learner(leader: str, expected: list[str]) -> None:
+    voter = MemberStatus("n2", "follower", "", "", "", 5, 2, 0, "1", is_voter=True)
+    learner = MemberStatus("far", "lost", "", "", "", 3, 4, 0, "1", is_voter=False)
+    status = replace(STATUS, leader=leader, members=(voter, learner))
+    lines = lines_of(Reading(Load(0, 0, 0, 0), status, [], waiting=0, connections=0, now_ms=0))
+    assert [line for line in lines if line.startswith("raftq_learner")] == expected
+
+
 @pytest.mark.parametrize("is_full", [False, True])
 def test_metrics_report_full_store(is_full: bool) -> None:
     reading = Reading(

@@ -183,33 +183,39 @@ class ClusterAdmin:
             raise RpcError("unavailable", f"the node does not respond: {error}") from error
 
     async def _replace(self, change: ReplaceMember) -> None:
-        """Make the new node a voter, and then remove the old one."""
-        engine = self._engine
+        """Add the new node, make it a voter unless the old one is a learner, and then remove the old one."""
+        old = self._member(change.id)
+        needs_vote = old.voter or old.is_joining
         replacement = change.by
-        if configuration.find(engine.members, change.id) is None:
-            detail = f"node {change.id} is not a member of this cluster"
-            raise RpcError("member_not_found", detail)
-        self._check_voter_limit(replacement, change.id)
+        if needs_vote:
+            self._check_voter_limit(replacement, old.id)
         if ":" in replacement:  # an address, not a node id
-            replacement = await self._admit(replacement, is_joining=True)
-        if replacement == change.id:
+            replacement = await self._admit(replacement, is_joining=needs_vote)
+        if replacement == old.id:
             raise RpcError("change_refused", f"node {replacement} cannot replace itself")
-        member = configuration.find(engine.members, replacement)
+        new = self._member(replacement)
+        if needs_vote:
+            await self._make_voter(new, old.id)
+        await self._remove(old.id, "remove")
+
+    def _member(self, node_id: str) -> Member:
+        member = configuration.find(self._engine.members, node_id)
         if member is None:
-            raise RpcError(
-                "member_not_found", f"node {replacement} is not a member of this cluster"
-            )
-        if not (member.voter or member.is_joining):
-            await self._membership.request_change("promote", replacement)
-        if not await self._wait_until(lambda: self._is_voter(replacement), REPLACE_S):
+            raise RpcError("member_not_found", f"node {node_id} is not a member of this cluster")
+        return member
+
+    async def _make_voter(self, new: Member, old_id: str) -> None:
+        """Wait until the node that replaces ``old_id`` is a voter."""
+        if not (new.voter or new.is_joining):
+            await self._membership.request_change("promote", new.id)
+        if not await self._wait_until(lambda: self._is_voter(new.id), REPLACE_S):
             # If the cluster has reached its voter limit meanwhile, report that, because a retry would not help.
-            self._check_voter_limit(replacement, change.id)
+            self._check_voter_limit(new.id, old_id)
             raise RpcError(
                 "unavailable",
-                f"node {replacement} is a member and still catching up, so node {change.id} was not removed yet:"
+                f"node {new.id} is a member and still catching up, so node {old_id} was not removed yet:"
                 " repeat the command to continue",
             )
-        await self._remove(change.id, "remove")
 
     def _check_voter_limit(self, replacement: str, node_id: str) -> None:
         """Raise ``RpcError`` if promoting ``replacement`` would exceed the voter limit.

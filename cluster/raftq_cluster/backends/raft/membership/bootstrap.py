@@ -4,7 +4,8 @@ The command-line flags select one of four cases:
 
 - No flags: the node at once forms a cluster of one.
 - ``--initial-cluster`` lists this node: the listed nodes exchange the ids of their data directories (``data_dir_id``),
-  and each builds the same member list.
+  and each builds the same member list. The nodes of ``--join`` must answer too, because they may still have the cluster
+  after all listed nodes have lost their disks.
 - ``--join``: the node keeps asking members of an existing cluster until the leader has added it.
 - ``--initial-cluster`` omits this node: the node joins if it also has ``--join``, and otherwise refuses to start.
 
@@ -32,6 +33,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     JoinAccepted,
     JoinRefused,
     JoinRequest,
+    LearnerRequest,
     RedirectToLeader,
     Request,
     Response,
@@ -139,17 +141,18 @@ class Bootstrap:
     # --- requests -------------------------------------------------------------------------------
 
     async def _form(self, plan: InitialCluster) -> BootstrapResult:
-        """Ask the nodes of the initial cluster until all have responded, or it turns out that the cluster exists."""
+        """Ask all nodes of the plan until they have responded, or it turns out that the cluster exists."""
         addresses = plan.addresses
         # ``--initial-cluster`` may list this node under an address other than the one it advertises. If so, query the
         # listed address too, to check that the other nodes can reach this node there.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
         # If the addresses match, this node need not query itself. Fill in its answer: node id -> data directory id.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
+        to_ask = {name: address for name, address in addresses.items() if name not in known}
+        # ``--join`` gives no ids, so its other nodes go by their addresses.
+        to_ask |= {address: address for address in plan.join if address not in addresses.values()}
         while True:
-            responses = await self._ask_all(
-                {name: address for name, address in addresses.items() if name not in known}
-            )
+            responses = await self._ask_all(to_ask)
             if self._admitted.done():
                 return self._admitted.result()
             formed = [
@@ -158,17 +161,15 @@ class Bootstrap:
             if formed:
                 return await self._enter_existing(formed, plan)
             data_dir_ids = dict(known)
-            for name, response in responses.items():
-                if isinstance(response, UnformedNode):
+            missing = []
+            for name, response in sorted(responses.items()):
+                if not isinstance(response, UnformedNode):
+                    missing.append(f"{name} ({self._failures.get(to_ask[name], to_ask[name])})")
+                elif name in addresses:
                     self._check_same_plan(name, addresses, response)
                     data_dir_ids[name] = response.data_dir_id
-            if len(data_dir_ids) == len(addresses):
+            if not missing:
                 return _form_cluster(addresses, data_dir_ids)
-            missing = [
-                f"{name} ({self._failures.get(address, address)})"
-                for name, address in sorted(addresses.items())
-                if name not in data_dir_ids
-            ]
             await self._pause_and_warn(f"for {', '.join(missing)} to form the cluster")
 
     async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Response | None]:
@@ -256,23 +257,23 @@ class Bootstrap:
                 await joining
 
     async def _request_until_joined(self, addresses: tuple[str, ...]) -> BootstrapResult:
+        is_learner = isinstance(self._plan, JoinCluster) and self._plan.is_learner
+        request = (LearnerRequest if is_learner else JoinRequest)(peer=self._new_node.peer)
         while True:
-            reason = ""
+            reasons = []
             self._failures.clear()
             for address in addresses:
-                response = await self._ask(address, JoinRequest(peer=self._new_node.peer))
+                response = await self._ask(address, request)
                 if isinstance(response, RedirectToLeader):
-                    response = await self._ask(
-                        response.leader, JoinRequest(peer=self._new_node.peer)
-                    )
+                    response = await self._ask(response.leader, request)
                 if isinstance(response, JoinAccepted):
                     return self._result_of_join(response)
                 if isinstance(response, JoinRefused):
                     raise StartError(f"--join: {response.why}")
-                reason = _retry_reason(response) or reason
-            await self._pause_and_warn(
-                f"to join a cluster: {reason or '; '.join(self._failures.values())}"
-            )
+                if reason := _retry_reason(response):
+                    reasons.append(reason)
+            distinct = dict.fromkeys([*reasons, *self._failures.values()])
+            await self._pause_and_warn(f"to join a cluster: {'; '.join(distinct)}")
 
     def _result_of_join(self, response: JoinAccepted | AdmitNotice) -> BootstrapResult:
         members = decode_member_list(response.members)

@@ -77,7 +77,10 @@ class _AlreadyDone:
 
 
 class MembershipChanges:
-    """Sends changes to the leader, and executes them if this node is the leader. ``member`` describes this node."""
+    """Sends changes to the leader, and executes them if this node is the leader.
+
+    ``member`` describes this node. ``refusal_to_grow`` says why it must stay the only member; "" if it need not.
+    """
 
     def __init__(
         self,
@@ -86,6 +89,7 @@ class MembershipChanges:
         upgrade: FormatUpgrade,
         member: Member,
         monotonic: Callable[[], float],
+        refusal_to_grow: str = "",
     ) -> None:
         self.failure = LastingFailure("the new address of this node is not known yet")
         self._engine = engine
@@ -93,6 +97,7 @@ class MembershipChanges:
         self._upgrade = upgrade
         self._member = member
         self._monotonic = monotonic
+        self._refusal_to_grow = refusal_to_grow
         self._decode = msgspec.msgpack.Decoder(ChangeRequest).decode
         self._address_update: asyncio.Task[None] | None = None
         self._commit_at_last_tick: int | None = None  # None if this node did not lead then
@@ -170,6 +175,8 @@ class MembershipChanges:
 
         If ``member.is_joining`` is set, the leader promotes the node once it has caught up.
         """
+        if self._refusal_to_grow:  # retryable, so that a joining node waits for this node's restart
+            raise RpcError("change_refused", self._refusal_to_grow, is_retryable=True)
         # Refuse a node that any shard has banned. All shards share one certificate authority, so the banned node's
         # certificate would be accepted in this shard too.
         if self._engine.is_banned(member.id):

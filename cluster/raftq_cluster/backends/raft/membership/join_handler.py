@@ -15,6 +15,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     JoinAccepted,
     JoinRefused,
     JoinRequest,
+    LearnerRequest,
     RedirectToLeader,
     Response,
     RetryLater,
@@ -81,7 +82,7 @@ class JoinHandler:
             request.peer,
             voter=False,
             data_dir_id=requester.data_dir_id,
-            is_joining=True,
+            is_joining=not isinstance(request, LearnerRequest),
         )
         try:
             await self._membership.add(member, max_format=requester.max_log_format)

@@ -7,6 +7,7 @@ some. The handshake identifies the sender (``transport.api.PeerIdentity``). Memb
     ---------------   ----------------------------   -------------------------------------------------------
     IdentifyRequest   Which node are you?            UnformedNode, FormedNode
     JoinRequest       Make me a member.              JoinAccepted, RedirectToLeader, RetryLater, JoinRefused
+    LearnerRequest    Make me a learner.             the same
     AdmitNotice       You have been made a member.   AdmitAccepted, JoinRefused
 """
 
@@ -37,6 +38,10 @@ class JoinRequest(_Message, frozen=True, tag="enter"):
     peer: str  # HOST:PORT at which the members can reach the sender
 
 
+class LearnerRequest(JoinRequest, frozen=True, tag="learn"):
+    """A request to join without a vote. It is not a field, because a leader that did not know it would ignore it."""
+
+
 class AdmitNotice(_Message, frozen=True, tag="admit"):
     """Tells a waiting node that it is now a member.
 
@@ -48,7 +53,7 @@ class AdmitNotice(_Message, frozen=True, tag="admit"):
     index: int  # the log index of ``members``
 
 
-Request: TypeAlias = IdentifyRequest | JoinRequest | AdmitNotice
+Request: TypeAlias = IdentifyRequest | JoinRequest | LearnerRequest | AdmitNotice
 
 
 class UnformedNode(_Message, frozen=True, tag="new"):

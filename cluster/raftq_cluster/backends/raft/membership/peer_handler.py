@@ -7,7 +7,12 @@ nothing about sockets or the content of frames.
 from collections.abc import Awaitable, Callable
 
 from raftq_cluster.backends.raft.engine.engine import Engine
-from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
+from raftq_cluster.backends.raft.transport.api import (
+    NodeRejectedError,
+    PeerError,
+    PeerIdentity,
+    RolledBackError,
+)
 
 RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]
 
@@ -31,8 +36,8 @@ class PeerHandler:
         self.check_membership: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
-        # Marks the data directory as unusable. Its argument is the reason.
-        self.mark_unusable: Callable[[str], None] = _ignore
+        # Marks the data directory as unusable.
+        self.mark_unusable: Callable[[RolledBackError], None] = _ignore
         self.on_peer_connected: Callable[[str], None] = _ignore  # takes the peer's id
 
     def identity(self) -> PeerIdentity:
@@ -40,16 +45,12 @@ class PeerHandler:
         end = None if engine is None else engine.consensus.last_position()
         return self.me._replace(log_end=end, max_log_format=self.max_format)
 
-    def on_rejected(self, reason: str, *, is_rolled_back: bool) -> None:
-        """Stop this node, because a cluster member has rejected it.
-
-        ``is_rolled_back`` means that this node runs on an old copy of its data directory. The directory is then marked
-        as unusable.
-        """
+    def on_rejected(self, rejection: NodeRejectedError) -> None:
+        """Stop this node. If its data directory is out of date, first mark that as unusable."""
         if self.engine is not None:
-            if is_rolled_back:
-                self.mark_unusable(reason)
-            self.engine.fail(reason)
+            if isinstance(rejection, RolledBackError):
+                self.mark_unusable(rejection)
+            self.engine.fail(str(rejection))
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         if self.engine is not None:
@@ -80,7 +81,7 @@ def _accept_peer(_peer: PeerIdentity) -> str:
     return ""
 
 
-def _ignore(_text: str) -> None:
+def _ignore(_argument: object) -> None:
     """Do nothing: the placeholder until the node sets the real callback."""
 
 

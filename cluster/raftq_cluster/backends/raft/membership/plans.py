@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
 from raftq_cluster.backends.raft.log_entries import Members
-from raftq_cluster.config import StartError
+from raftq_cluster.config import EXIT_USAGE, StartError
 
 
 class Standalone(NamedTuple):
@@ -22,7 +22,8 @@ class InitialCluster(NamedTuple):
     """Form a cluster of the nodes in ``addresses`` (id -> ``HOST:PORT``). All must be started with the same list.
 
     ``join`` optionally lists addresses through which to join an existing cluster instead. A node uses them if its
-    configured id is not in ``addresses``, or if the cluster has already formed without this node.
+    configured id is not in ``addresses``, or if the cluster has already formed without this node. The cluster forms
+    only once the nodes at these addresses have also answered that they have none.
     """
 
     addresses: Mapping[str, str]
@@ -32,10 +33,11 @@ class InitialCluster(NamedTuple):
 class JoinCluster(NamedTuple):
     """Join an existing cluster through a member at one of these addresses.
 
-    Without addresses, wait until an operator adds this node.
+    Without addresses, wait until an operator adds this node. With ``is_learner``, the node asks for no vote.
     """
 
     addresses: tuple[str, ...]
+    is_learner: bool = False
 
 
 Plan: TypeAlias = Standalone | InitialCluster | JoinCluster
@@ -74,26 +76,45 @@ def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str)
     )
 
 
-def check_plan(plan: Plan, node_id: str, members: Members) -> None:
-    """Raise ``StartError`` if the plan names other nodes, but the stored ``members`` are only this node.
+def refusal_to_grow(plan: Plan, node_id: str) -> str:
+    """Return why a node with this plan must be the only member of its cluster, and the remedy; "" if it need not be.
 
-    Without this check, the node would ignore ``--join`` or ``--initial-cluster`` and serve alone, while the operator
-    believes that it has joined the other nodes.
+    That applies to a plan that forms a cluster without asking another node. To such a node, the loss of its disk looks
+    exactly like its first start, so it would form a second cluster beside its former peers.
+    """
+    if isinstance(plan, Standalone):
+        remedy = "add --join wait to its flags"
+    elif isinstance(plan, InitialCluster) and set(plan.addresses) == {node_id}:
+        remedy = "replace its --initial-cluster and any --join with --join wait"
+    else:
+        return ""
+    return (
+        f"node {node_id} would form a second cluster if it lost its data directory,"
+        f" so it cannot run with other members: {remedy}, and start it again"
+    )
 
-    The check passes if both flags are given, so that all nodes can share one command line, as on Kubernetes. With such
-    a command line, this node may rightly be the only member, for example after ``force-new-cluster``. The other nodes
-    then start without data and join this node.
+
+def check_plan(plan: Plan, node_id: str, members: Members, *, is_founded_alone: bool) -> None:
+    """Raise ``StartError`` if the plan does not suit the stored ``members``.
+
+    ``is_founded_alone`` says that this node has formed its cluster by itself, and not by a forced recovery. While such
+    a node is alone, its plan must not name other nodes. It would ignore them and serve alone, while the operator
+    believes that it has joined them. That check passes if both flags are given, so that all nodes can share one command
+    line, as when a StatefulSet grows from one pod.
     """
     if any(member.id != node_id for member in members):
-        return
-    if isinstance(plan, JoinCluster) and plan.addresses:
-        raise _already_a_cluster("--join", node_id)
-    if isinstance(plan, InitialCluster) and not plan.join and set(plan.addresses) - {node_id}:
-        raise _already_a_cluster("--initial-cluster", node_id)
+        if refusal := refusal_to_grow(plan, node_id):
+            raise StartError(refusal, exit_code=EXIT_USAGE)
+    elif is_founded_alone:
+        if isinstance(plan, JoinCluster) and plan.addresses:
+            raise _already_a_cluster("--join", node_id)
+        if isinstance(plan, InitialCluster) and not plan.join and set(plan.addresses) - {node_id}:
+            raise _already_a_cluster("--initial-cluster", node_id)
 
 
 def _already_a_cluster(flag: str, node_id: str) -> StartError:
     return StartError(
-        f"{flag}: this data directory is a cluster of its own already, with node {node_id} as"
-        " its only member; start it without this flag, and add new nodes with --join"
+        f"{flag}: this data directory is a cluster of its own already, with node {node_id} as its only"
+        " member. To let other nodes join it, start it with --join wait instead. To join another cluster,"
+        " export its tasks, and start it with an empty data directory"
     )

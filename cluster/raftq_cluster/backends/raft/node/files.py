@@ -79,6 +79,7 @@ def _load(
     store_cleanup.callback(store.close)
     recovered = recover(store, initial_members_of(identity), env.formats, progress)
     stored_values.offer_values_from(recovered.applier.machine, env.spill_limits.min_value_bytes)
-    check_plan(env.plan, identity.node_id, recovered.members)
+    is_founded_alone = identity.first_index == 0 and len(initial_members_of(identity)) == 1
+    check_plan(env.plan, identity.node_id, recovered.members, is_founded_alone=is_founded_alone)
     peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
     return NodeFiles(data_dir, identity, store, recovered, peer_positions, progress)

@@ -35,6 +35,7 @@ from raftq_cluster.backends.raft.engine.rpc import PeerRpc
 from raftq_cluster.backends.raft.health.disk_space import DiskSpace, reserve_bytes
 from raftq_cluster.backends.raft.health.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.health.election_rate import ElectionRate
+from raftq_cluster.backends.raft.health.leftovers import Leftovers
 from raftq_cluster.backends.raft.health.member_status import MemberStatuses, StorageUse
 from raftq_cluster.backends.raft.health.status_log import StatusLog
 from raftq_cluster.backends.raft.log_entries import Member
@@ -49,6 +50,7 @@ from raftq_cluster.backends.raft.membership.peer_check import (
     old_version_message,
 )
 from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.membership.plans import refusal_to_grow
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.node.files import NodeFiles, open_files
@@ -63,6 +65,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageErro
 from raftq_cluster.backends.raft.storage.log_reader import LogReader
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
+from raftq_cluster.backends.raft.transport.fence import fence_report
 from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.raft.values.repair import fetch_values, serve_values
 from raftq_cluster.backends.raft.values.spiller import Spiller
@@ -114,6 +117,7 @@ class RaftNode:
     _disk_space: DiskSpace
     _status_log: StatusLog
     _election_rate: ElectionRate
+    _leftovers: Leftovers
     _readiness: Readiness
     # Components that add, remove and discover members. Created by ``_set_up_membership``.
     membership: MembershipChanges
@@ -271,6 +275,7 @@ class RaftNode:
         self._tick_failure = LastingFailure("the periodic checks of this node fail")
         self._status_log = StatusLog(env.monotonic)
         self._election_rate = ElectionRate(env.monotonic)
+        self._leftovers = Leftovers(files.data_dir)
         self._readiness = Readiness(
             lambda: engine.confirm(despite_outage=True),
             lambda: engine.allowance_s + BUSY_ALLOWANCE_S * engine.consensus.is_leader_alive(),
@@ -284,7 +289,14 @@ class RaftNode:
         data_dir_id = self.identity.data_dir_id
         member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
         upgrade = FormatUpgrade(self.engine, self.statuses)
-        self.membership = MembershipChanges(self.engine, self.rpc, upgrade, member, env.monotonic)
+        self.membership = MembershipChanges(
+            self.engine,
+            self.rpc,
+            upgrade,
+            member,
+            env.monotonic,
+            refusal_to_grow(env.plan, node_id),
+        )
         self._join_handler = JoinHandler(self.identity, self.engine, self.membership)
         self._discovery = PeerDiscovery(
             self.identity, env.plan, self._request, self.engine.fail, self.members_changed
@@ -377,6 +389,8 @@ class RaftNode:
         self._tick()
         try:
             async with asyncio.timeout(LEADER_WAIT_S if self._has_peers() else None):
+                # Serve only once each member has had the chance to say that this cluster was replaced.
+                await self._network.wait_until_tried()
                 await self.engine.read_barrier()
         except StoppedError as error:
             raise StartError(self._fatal_message(str(error))) from error
@@ -435,6 +449,7 @@ class RaftNode:
                 self._tick_failure,
             )
             + self._election_rate.warnings()
+            + self._leftovers.warnings()
             + ((LACKS_VALUES,) if self.lacks_values else ())
         )
 
@@ -587,6 +602,7 @@ class RaftNode:
         self._files.progress.note_replayed(self.applier.index, replay_end)
         self._check_disk_space()
         self._mark_idle_log()
+        self._leftovers.tick()
         self._receiver.tick()
         self.purger.tick(self.disk_left_bytes - self._min_disk_left_bytes)
         self.value_reader.tick()
@@ -729,13 +745,18 @@ class RaftNode:
         except StorageError as error:
             return f"no report could be written ({error}); docs/recovery.md"
 
-    def _mark_rolled_back(self, reason: str) -> None:
-        """Record on disk that this data directory is an outdated copy, so that it cannot be used. Blocks.
+    def _mark_rolled_back(self, rejection: api.RolledBackError) -> None:
+        """Record on disk that this data directory is out of date, so that it cannot be used. Blocks.
 
-        Only peers can detect an outdated copy. Without the record, the node could start again while they are down.
+        Only peers can detect that. Without the record, the node could start again while they are down.
         """
+        data_dir = self._files.data_dir
+        if isinstance(rejection, api.ClusterReplacedError):
+            report = fence_report(str(rejection), data_dir.path.absolute())
+        else:
+            report = rollback_report(str(rejection))
         try:
-            self._files.data_dir.mark_unusable(rollback_report(reason), OLDER_COPY_REPORT_NAME)
+            data_dir.mark_unusable(report, OLDER_COPY_REPORT_NAME)
         except StorageError as error:
             _log.error("the report could not be written: %s", error)
 

@@ -28,6 +28,11 @@ LOCK_NAME: Final = "lock"
 # A node writes one of these files when its data is found to be unusable, and refuses to start while the file exists.
 DIVERGED_REPORT_NAME: Final = "diverged.txt"
 OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
+# The subdirectories of a forced recovery in place (``commands/directory_swap``): the new files while they are written
+# and while they are moved, and the old files.
+STAGING_NAME: Final = "recovery-staging"
+ARRIVING_NAME: Final = "recovery-arriving"
+BEFORE_PREFIX: Final = "before-"
 # The size limit of the identity file. The file contains a member list, and this is five times the largest such list.
 MAX_IDENTITY_BYTES: Final = 64 << 10
 
@@ -39,6 +44,7 @@ _ALLOWED_WITHOUT_IDENTITY: Final = frozenset(
 )
 _ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _DATA_DIR_ID: Final = re.compile(r"[0-9a-f]{16}")
+_LEFTOVER: Final = re.compile(rf"{STAGING_NAME}|{BEFORE_PREFIX}[0-9a-f]{{16}}\..+")
 _FORMAT_LINE: Final = re.compile(rb"^format = ([0-9]{1,9})$", re.MULTILINE)
 # The identity file must match this before it is parsed, because arbitrary TOML could take very long to parse. It allows
 # only the kinds of lines that ``_render`` writes.
@@ -87,17 +93,18 @@ class DataDir:
         self._lock = lock
 
     @classmethod
-    def open(cls, files: Files, path: Path) -> "DataDir":
+    def open(cls, files: Files, path: Path, *, despite_report: bool = False) -> "DataDir":
         """Lock the directory and read its identity.
 
         The directory is created if necessary, and made accessible only to the user who owns it.
+        ``despite_report`` also opens a directory that is marked as unusable, so that its tasks can be exported.
 
         Raises:
             LockedError: another running node uses it.
             WrongOwnerError: it has unknown files and no identity file, so it is not a data directory.
             UnsupportedFormatError: the identity file has a format version other than ``FORMAT``.
             DivergedError: its node stopped because its state differed from that of the other members.
-            RolledBackDirError: other members found that it is an older copy of itself, such as a restored backup.
+            RolledBackDirError: other nodes found that it is out of date, such as a restored backup.
             CorruptError: the identity is damaged.
             StorageFailedError: a file operation has failed.
         """
@@ -107,7 +114,8 @@ class DataDir:
         lock = files.lock(path / LOCK_NAME)
         try:
             identity = read_identity(files, path)
-            _check_no_report(files, path)
+            if not despite_report:
+                _check_no_report(files, path)
         except BaseException:
             lock.release()
             raise
@@ -151,6 +159,10 @@ class DataDir:
         """
         return self.files.free_bytes(self.path / LOCK_NAME)
 
+    def leftovers(self) -> list[str]:
+        """Return the subdirectories with data that forced recoveries have left behind. Raises ``StorageError``."""
+        return list(filter(_LEFTOVER.fullmatch, self.files.names(self.path)))
+
     def close(self) -> None:
         """Release the lock, so that another node can use the directory. Idempotent."""
         self._lock.release()
@@ -161,11 +173,22 @@ def read_identity(files: Files, path: Path) -> NodeIdentity | None:
     return _read_identity(files, path) if _check_names(files, path) else None
 
 
+def is_half_replaced(files: Files, path: Path) -> bool:
+    """Return whether a forced recovery was interrupted while it replaced the directory's files."""
+    names = files.names(path)
+    return IDENTITY_NAME not in names and (STAGING_NAME in names or ARRIVING_NAME in names)
+
+
 def _check_names(files: Files, path: Path) -> bool:
     """Return whether the directory has an identity file. Raise if it has none but contains unknown files."""
     names = files.names(path)
     if IDENTITY_NAME in names:
         return True
+    if is_half_replaced(files, path):
+        raise WrongOwnerError(
+            path,
+            "raftqd force-new-cluster was interrupted: run it again, without NEW_DIR, to finish",
+        )
     # Ignore hidden names, because even a new volume may have some, such as .snapshot.
     unknown_names = [
         name for name in names if name not in _ALLOWED_WITHOUT_IDENTITY and name[0] != "."

@@ -63,7 +63,7 @@ class DivergedError(StorageError):
 
 
 class RolledBackDirError(StorageError):
-    """The data directory was restored from an old copy, so the node must not start.
+    """The data directory is an old copy, or its cluster was replaced, so the node must not start.
 
     ``path`` is the report that explains this to the operator.
     """
@@ -71,7 +71,7 @@ class RolledBackDirError(StorageError):
     def __init__(self, path: Path) -> None:
         super().__init__(
             path,
-            "other members have found that this data directory is an older copy of itself, and the node"
+            "other nodes have found that this data directory is out of date, and the node"
             " does not start again while this report exists; the report says what to do",
         )
 

@@ -12,7 +12,8 @@ checks the other one in four steps. For the last three it asks its ``PeerCallbac
 3. ``check_version``: can the peer read this cluster's log format?
 4. ``check_rollback``: was the peer rolled back, that is, started on an older copy of its data directory?
 
-A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is rejected, and must shut down.
+A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is rejected, and must shut down. So is an
+authenticated node of a cluster that this one has replaced (``fence``).
 """
 
 from collections.abc import Mapping
@@ -57,6 +58,10 @@ class RolledBackError(NodeRejectedError):
     """A peer has found that this node's data directory is an old copy, which must never be used again."""
 
 
+class ClusterReplacedError(RolledBackError):
+    """A forced recovery has replaced this node's cluster, so its data directory is out of date (see ``fence``)."""
+
+
 class PeerCallbacks(Protocol):
     """The callbacks through which the network notifies and queries its owner. They run on the event loop's thread."""
 
@@ -76,11 +81,8 @@ class PeerCallbacks(Protocol):
         """Return the evidence that a member runs on an old copy of its data directory; "" if there is none."""
         ...
 
-    def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
-        """Shut down, because a member has rejected this node.
-
-        If ``is_rolled_back`` is true, this node's data directory is an old copy. Otherwise its version is too old.
-        """
+    def on_rejected(self, rejection: NodeRejectedError) -> None:
+        """Shut down, because a member has rejected this node. The class of ``rejection`` says why."""
         ...
 
     def on_frame(self, peer: str, frame: bytes) -> None:
@@ -145,6 +147,10 @@ class Network(Protocol):
         A connection from any other node is closed too, if ``PeerCallbacks.check_membership`` now refuses that node.
         Failed attempts to connect are retried.
         """
+        ...
+
+    async def wait_until_tried(self) -> None:
+        """Wait until the first attempt to connect to each member has succeeded, failed or timed out."""
         ...
 
     def is_banned(self, node_id: str) -> bool:

@@ -9,12 +9,13 @@ nonce, the accepting node first sends a ``HelloChallenge``, and both authenticat
 ``authentication``).
 """
 
-from typing import Final, TypeAlias
+from typing import Final, Self, TypeAlias
 
 import msgspec
 
 from raftq_cluster.backends.api import skipped_release
 from raftq_cluster.backends.raft.transport.api import (
+    ClusterReplacedError,
     NodeRejectedError,
     PeerError,
     PeerIdentity,
@@ -85,6 +86,19 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
     is_final: bool = False  # whether the refusal is permanent, so the connecting node must stop
     # Whether the connecting node is refused because its data directory is an old copy.
     is_rolled_back: bool = False
+    is_replaced: bool = (
+        False  # whether the directory is out of date because its cluster was replaced
+    )
+
+    @classmethod
+    def of(cls, error: PeerError) -> Self:
+        """Return the refusal from which ``read_hello_reply`` raises an error of this kind."""
+        return cls(
+            why=str(error),
+            is_final=isinstance(error, NodeRejectedError),
+            is_rolled_back=isinstance(error, RolledBackError),
+            is_replaced=isinstance(error, ClusterReplacedError),
+        )
 
 
 _Answer: TypeAlias = HelloAccepted | HelloRefused
@@ -139,6 +153,8 @@ def read_hello_reply(frame: bytes) -> HelloAccepted:
     reason = response.why[:_MAX_REASON_CHARACTERS]
     if not response.is_final:
         raise RefusedError(reason)
+    if response.is_replaced:
+        raise ClusterReplacedError(reason)
     raise RolledBackError(reason) if response.is_rolled_back else NodeRejectedError(reason)
 
 

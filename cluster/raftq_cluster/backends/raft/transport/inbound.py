@@ -20,6 +20,7 @@ from raftq_cluster.backends.raft.transport.api import (
     RolledBackError,
 )
 from raftq_cluster.backends.raft.transport.authentication import FrameSigner, new_nonce
+from raftq_cluster.backends.raft.transport.fence import check_not_replaced
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -234,10 +235,7 @@ class InboundConnection(asyncio.Protocol):
 
     def _refuse(self, error: PeerError) -> None:
         """Tell the peer why it is refused, and disconnect. A ``NodeRejectedError`` makes the peer shut down."""
-        is_final = isinstance(error, NodeRejectedError)
-        is_rolled_back = isinstance(error, RolledBackError)
-        refusal = HelloRefused(why=str(error), is_final=is_final, is_rolled_back=is_rolled_back)
-        self._send(pack(refusal))
+        self._send(pack(HelloRefused.of(error)))
         self.close()
 
     def _check_hello(self, hello: Hello, identity: PeerIdentity) -> None:
@@ -253,6 +251,7 @@ class InboundConnection(asyncio.Protocol):
         if hello.purpose == SHARD and gate is not None and (refusal := gate.refusal(hello.node_id)):
             raise PeerError(refusal)
         if hello.purpose == PEER:
+            check_not_replaced(identity.cluster_id, hello.identity)
             callbacks = self._network.callbacks
             refusal = callbacks.check_membership(hello.identity) or self._network.check_running(
                 hello

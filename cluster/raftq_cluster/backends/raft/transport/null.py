@@ -18,6 +18,9 @@ class NullNetwork:
     async def stop(self) -> None:
         """Do nothing: there are no connections to close."""
 
+    async def wait_until_tried(self) -> None:
+        """Return at once: this network connects to no node."""
+
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         """Do nothing: this network connects to no node."""
 

@@ -200,15 +200,18 @@ async def test_check_plan_rejects_standalone_node_entering_other_cluster(
     plan: InitialCluster | JoinCluster,
 ) -> None:
     alone = (Member("n1", "h1:1", voter=True),)
-    with pytest.raises(StartError, match="is a cluster of its own already, with node n1"):
-        check_plan(plan, "n1", alone)
-    check_plan(plan, "n1", (*alone, Member("n2", "h2:1", voter=True)))
-    check_plan(Standalone(), "n1", alone)
+    with pytest.raises(StartError, match=r"is a cluster of its own already.* --join wait"):
+        check_plan(plan, "n1", alone, is_founded_alone=True)
+    check_plan(plan, "n1", (*alone, Member("n2", "h2:1", voter=True)), is_founded_alone=True)
+    check_plan(plan, "n1", alone, is_founded_alone=False)
+    check_plan(Standalone(), "n1", alone, is_founded_alone=True)
 
 
 async def test_check_plan_lets_last_node_restart_if_others_may_join() -> None:
     alone = (Member("n1", "h1:1", voter=True),)
-    check_plan(InitialCluster(THREE, join=tuple(THREE.values())), "n1", alone)
+    check_plan(
+        InitialCluster(THREE, join=tuple(THREE.values())), "n1", alone, is_founded_alone=True
+    )
 
 
 # --- joining ------------------------------------------------------------------------------------------

@@ -11,8 +11,7 @@ from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.member_changes import BanMember
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
-from raftq_cluster.backends.raft.membership.plans import InitialCluster, Standalone
-from raftq_cluster.backends.raft.node import node
+from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.config import StartError
 
@@ -37,7 +36,7 @@ async def start_new_cluster(cluster, survivor):
     node_id = survivor.identity.node_id
     cluster.disks[node_id] = disk = VirtualDisk()
     made = write_new_cluster(disk, DIRECTORY, survivor, Random(1))
-    cluster.plans[node_id] = Standalone()
+    cluster.plans[node_id] = JoinCluster(())
     await cluster.start(node_id)
     return made
 
@@ -76,20 +75,6 @@ async def test_forced_cluster_keeps_bans(one):
     assert survivor.others == ()
     await start_new_cluster(one, survivor)
     assert one.backends["n1"].status().banned == ("n9",)
-
-
-async def test_forced_cluster_rejects_members_of_old_cluster(three, caplog, monkeypatch):
-    monkeypatch.setattr(node, "LEADER_WAIT_S", 0.1)
-    await three.do("n1", put("a"))
-    survivor = await lose_all_but(three, "n3")
-    made = await start_new_cluster(three, survivor)
-    old_id = survivor.identity.cluster_id
-    await three.start("n1", InitialCluster(dict(three.addresses)))
-    await three.do("n3", put("b"))
-    sentence = f"node n1 belongs to cluster {old_id}, this is cluster {made.cluster_id}"
-    await three.until(lambda: sentence in caplog.text)
-    assert not three.backends["n1"].status().leader
-    assert "b" not in tasks_of(three, "n1")
 
 
 async def test_forced_cluster_tells_wiped_node_to_join(three):

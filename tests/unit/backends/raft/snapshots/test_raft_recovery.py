@@ -13,6 +13,7 @@ from raftq_cluster.backends.raft.log_entries import (
     encode_members,
     encode_snapshot_meta,
 )
+from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from raftq_cluster.backends.raft.node import node as node_module
 from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.data_dir import DataDir
@@ -92,7 +93,7 @@ async def test_member_starts_not_ready_when_peers_are_silent(monkeypatch):
     store = Store.open(node.disk, DIRECTORY, identity.seed)
     store.wal.append(9, bytes((CONFIG,)) + encode_members(BOTH))
     store.close()
-    after = await node.next_incarnation().start()
+    after = await RaftNode(node.disk, plan=JoinCluster(())).start()
     assert not after.backend.status().ready
     assert after.backend.status().leader == ""
     await after.die()
