@@ -193,11 +193,11 @@ def test_log_for_a_dead_member_counts_as_room_for_new_tasks(run: Run) -> None:
     leader = run.leader()
     leader.disk.resize(leader.disk.used_bytes() + 4 * BACKLOG_BYTES)
     run.wait(2.0)
-    room_bytes = leader.running.load().disk_room.size_bytes
+    room_bytes = leader.running.capacity.load().disk_room.size_bytes
     pass_through(run, BACKLOG_BYTES)
     run.wait(2.0)
     assert log_bytes(leader) > BACKLOG_BYTES
-    assert leader.running.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
+    assert leader.running.capacity.load().disk_room.size_bytes > room_bytes - BACKLOG_BYTES // 4
 
 
 def test_dropped_log_counts_as_room_until_it_is_deleted(run: Run) -> None:
@@ -208,7 +208,7 @@ def test_dropped_log_counts_as_room_until_it_is_deleted(run: Run) -> None:
     rooms, log_sizes = [], []
     for _ in range(3 * BACKLOG_BYTES // VALUE_BYTES):
         pass_through(run, VALUE_BYTES)
-        rooms.append(leader.running.load().disk_room.size_bytes)
+        rooms.append(leader.running.capacity.load().disk_room.size_bytes)
         log_sizes.append(log_bytes(leader))
     assert log_sizes[-1] < max(log_sizes) - BACKLOG_BYTES
     assert max(rooms) - min(rooms) < 1.5 * BACKLOG_BYTES  # the dropped log has twice that size

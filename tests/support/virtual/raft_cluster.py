@@ -151,7 +151,7 @@ class RaftCluster:
         await self.form(count)
         if self.leader() == node_id:  # transfer leadership first, to avoid waiting for an election
             other = next(other for other in self.backends if other != node_id)
-            await self.running(node_id).membership.request_change("transfer", other)
+            await self.running(node_id).peers.changes.request_change("transfer", other)
         await self.end(node_id)
         return self.make(node_id)
 

@@ -240,7 +240,7 @@ async def test_standalone_node_with_tasks_grows_to_three():
     await cluster.do("n1", put("kept"))
     await cluster.join("n2", "n1")
     await cluster.join("n3", "n2")
-    membership = cluster.running("n1").membership
+    membership = cluster.running("n1").peers.changes
 
     def voters():
         membership.tick()
@@ -257,9 +257,11 @@ async def test_lost_node_can_be_removed_and_replaced(three):
     lost = next(node_id for node_id in three.backends if node_id != three.leader())
     await three.end(lost)
     leader = three.running(three.leader())
-    await leader.membership.request_change("remove", lost)
+    await leader.peers.changes.request_change("remove", lost)
     await three.join("n4", three.leader())
-    await three.until(lambda: leader.membership.tick() or len(leader.engine.consensus.voters) == 3)
+    await three.until(
+        lambda: leader.peers.changes.tick() or len(leader.engine.consensus.voters) == 3
+    )
     assert lost not in leader.engine.consensus.voters
     assert isinstance((await three.do("n4", put("a")))[0], Modified)
 
@@ -267,7 +269,7 @@ async def test_lost_node_can_be_removed_and_replaced(three):
 async def test_removed_node_is_rejected_on_return(three):
     lost = next(node_id for node_id in three.backends if node_id != three.leader())
     await three.end(lost)
-    await three.running(three.leader()).membership.request_change("remove", lost)
+    await three.running(three.leader()).peers.changes.request_change("remove", lost)
     with pytest.raises(StartError, match=f"node {lost} was removed from cluster"):
         await three.start(lost)
     del three.backends[lost]
@@ -292,7 +294,7 @@ async def join_as_a_voter(cluster, leader):
     await cluster.join("n4", leader)
     running = cluster.running(leader)
     await cluster.until(
-        lambda: running.membership.tick() or "n4" in running.engine.consensus.voters
+        lambda: running.peers.changes.tick() or "n4" in running.engine.consensus.voters
     )
 
 
@@ -301,9 +303,9 @@ async def test_returning_node_finds_leader_that_joined_meanwhile(three):
     away, replaced = [node_id for node_id in three.backends if node_id != leader]
     await three.end(away)
     await join_as_a_voter(three, leader)
-    await three.running(leader).membership.request_change("ban", replaced)
+    await three.running(leader).peers.changes.request_change("ban", replaced)
     await three.end(replaced)
-    await three.running(leader).membership.request_change("transfer", "n4")
+    await three.running(leader).peers.changes.request_change("transfer", "n4")
     await three.start(away)  # all that it knows of n4 is what others say
     await three.until(lambda: three.backends[away].status().ready)
     assert isinstance((await three.do(away, put("a")))[0], Modified)
@@ -333,7 +335,7 @@ async def test_leader_removed_by_uncommitted_list_truncates_it(three):
     # What the leader has appended, and sent to this follower alone, before the transferee's term.
     engine._config_log.append(engine.raft.term, config_command(others))
     await three.end(follower)
-    await three.running(leader).membership.request_change("transfer", transferee)
+    await three.running(leader).peers.changes.request_change("transfer", transferee)
     await three.until(lambda: three.running(transferee).engine.is_established_leader)
     await three.start(follower)
     await three.until(lambda: three.backends[follower].status().ready)
@@ -343,7 +345,7 @@ async def test_leader_removed_by_uncommitted_list_truncates_it(three):
 async def test_leader_is_removed_after_transfer(three):
     leader = three.leader()
     other = next(node_id for node_id in three.backends if node_id != leader)
-    await three.running(other).membership.request_change("remove", leader)
+    await three.running(other).peers.changes.request_change("remove", leader)
     assert leader not in three.running(other).engine.consensus.voters
     assert three.leader() != leader
 
@@ -351,7 +353,7 @@ async def test_leader_is_removed_after_transfer(three):
 async def test_leadership_transfer_works_through_any_node(three):
     leader = three.leader()
     transferee, other = [node_id for node_id in three.backends if node_id != leader]
-    await three.running(other).membership.request_change("transfer", transferee)
+    await three.running(other).peers.changes.request_change("transfer", transferee)
     await three.until(lambda: three.running(transferee).engine.is_established_leader)
 
 
@@ -362,7 +364,7 @@ async def test_membership_change_losing_majority_is_rejected(three):
     consensus = three.running(leader).engine.consensus
     await three.until(lambda: not consensus.is_recently_active(first))
     with pytest.raises(RpcError, match="only 1 of the 2 voters"):
-        await three.running(leader).membership.request_change("remove", second)
+        await three.running(leader).peers.changes.request_change("remove", second)
 
 
 async def test_join_waits_while_too_few_members_are_reachable(three, monkeypatch):
@@ -382,7 +384,7 @@ async def test_add_rejects_address_of_existing_member(three):
     other = next(node_id for node_id in three.backends if node_id != leader)
     member = Member("n9", three.addresses[other], voter=False, data_dir_id="0" * 16)
     with pytest.raises(RpcError, match="is the address of node"):
-        await three.running(leader).membership.add(member, NEWEST)
+        await three.running(leader).peers.changes.add(member, NEWEST)
 
 
 async def test_nodes_with_different_lists_do_not_form_cluster():
@@ -408,7 +410,7 @@ async def test_check_membership_rejects_node_of_other_cluster(three):
     outsider = RaftCluster()
     await outsider.start("n1")
     own = outsider.running("n1")
-    why = three.running("n1")._check_membership(own._peer_handler.me)
+    why = three.running("n1").peers._check_membership(own._peer_handler.me)
     assert "belongs to cluster" in why
     await outsider.close()
 
@@ -574,7 +576,7 @@ async def test_load_has_the_limits_of_the_replicas_that_a_write_needs(three):
     leader = await three.some_leader()
     small, other = (node_id for node_id in three.backends if node_id != leader)
     load, statuses = three.backends[leader].load, three.running(leader).statuses
-    three.running(small)._max_memory_bytes = 5_000
+    three.running(small).capacity._max_memory_bytes = 5_000
     three.disks[small].room_bytes = 1_000
     await three.until(lambda: load().max_memory == (5_000, small))
     assert not statuses.has_disk_space(small)

@@ -96,7 +96,7 @@ async def test_upgrade_is_rejected_while_a_node_cannot_read_format(three, leader
     old = three.leader()
     await upgrade(three, *[id_ for id_ in NODES if id_ != old])
     if three.leader() == old and not leader_is_old:
-        await three.running(old).membership.request_change("transfer", "")
+        await three.running(old).peers.changes.request_change("transfer", "")
     new = next(id_ for id_ in NODES if id_ != old)
     with pytest.raises(BackendError, match=f"node {old} runs an older version") as refused:
         await allow(three, new)
@@ -111,7 +111,7 @@ async def test_upgrade_is_rejected_until_lost_node_is_removed(three):
     await three.until(lambda: not statuses.max_formats()["n3"])
     with pytest.raises(BackendError, match="node n3 is lost"):
         await three.backends["n1"].change_members(RaiseFormat())
-    await three.running("n1").membership.request_change("remove", "n3")
+    await three.running("n1").peers.changes.request_change("remove", "n3")
     await allow_everywhere(three)
 
 

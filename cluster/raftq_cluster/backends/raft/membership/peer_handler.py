@@ -23,7 +23,7 @@ class PeerHandler:
     1. At first it refuses all peers and all requests.
     2. While a new node looks for its cluster, it handles requests. ``IdentitySetup`` sets ``me`` and
        ``handle_request``.
-    3. Once the state is loaded, it admits members. ``RaftNode`` sets ``me``, ``engine`` and all the callables.
+    3. Once the state is loaded, it admits members. The running node sets ``me``, ``engine`` and all the callables.
     """
 
     def __init__(self, max_format: int) -> None:

@@ -30,6 +30,11 @@ class NodeFiles(NamedTuple):
     peer_positions: PeerPositionsFile
     progress: StartProgress
 
+    @property
+    def lacks_values(self) -> bool:
+        """Whether the node has cleared value files, and has not installed a snapshot since."""
+        return bool(self.store.inventory.cleared)
+
 
 async def open_files(
     directory: Path, node_id: str, env: NodeEnvironment, peer_handler: PeerHandler

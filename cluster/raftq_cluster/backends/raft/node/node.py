@@ -1,13 +1,13 @@
 """Open everything that a running node needs, starting with the disk, and close it in reverse order.
 
 ``RaftNode`` builds the engine and the parts around it: checks, membership and snapshots. It passes events between
-them, and calls their ``tick`` methods once a second. ``files`` opens the data directory for it.
+them, and calls their ``tick`` methods once a second. ``files`` opens the data directory for it, and ``peers``,
+``capacity`` and ``quarantine`` connect the parts for one job each.
 """
 
 import asyncio
 import logging
 import shlex
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -17,14 +17,7 @@ from raftq_cluster.backends.lasting_failure import LastingFailure, warnings_of
 from raftq_cluster.backends.late_claims import without_late_claims
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
-from raftq_cluster.backends.raft.checks.divergence import (
-    Divergence,
-    divergence_message,
-    divergence_report,
-    lost_commits_report,
-)
 from raftq_cluster.backends.raft.checks.hash_check import HashCheck
-from raftq_cluster.backends.raft.checks.peer_positions import rollback_report
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.consensus.environment import Environment
@@ -36,42 +29,29 @@ from raftq_cluster.backends.raft.health.disk_space import DiskSpace, reserve_byt
 from raftq_cluster.backends.raft.health.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.health.election_rate import ElectionRate
 from raftq_cluster.backends.raft.health.leftovers import Leftovers
-from raftq_cluster.backends.raft.health.member_status import MemberStatuses, StorageUse
+from raftq_cluster.backends.raft.health.member_status import MemberStatuses
 from raftq_cluster.backends.raft.health.status_log import StatusLog
-from raftq_cluster.backends.raft.log_entries import Member
-from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
-from raftq_cluster.backends.raft.membership.changes import MembershipChanges
-from raftq_cluster.backends.raft.membership.discovery import PeerDiscovery
-from raftq_cluster.backends.raft.membership.format_upgrade import FormatUpgrade
-from raftq_cluster.backends.raft.membership.join_handler import JoinHandler
-from raftq_cluster.backends.raft.membership.peer_check import (
-    check_peer,
-    known_peers,
-    old_version_message,
-)
 from raftq_cluster.backends.raft.membership.peer_handler import PeerHandler
-from raftq_cluster.backends.raft.membership.plans import refusal_to_grow
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
+from raftq_cluster.backends.raft.node.capacity import Capacity, DiskUsers
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.node.files import NodeFiles, open_files
+from raftq_cluster.backends.raft.node.peers import Peers
+from raftq_cluster.backends.raft.node.quarantine import Quarantine
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor, max_lagging_entries
 from raftq_cluster.backends.raft.snapshots.outgoing import Sources
 from raftq_cluster.backends.raft.snapshots.purge import Purger
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
-from raftq_cluster.backends.raft.storage.data_dir import OLDER_COPY_REPORT_NAME
 from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
 from raftq_cluster.backends.raft.storage.log_reader import LogReader
 from raftq_cluster.backends.raft.storage.store import DurableLog
-from raftq_cluster.backends.raft.transport import api
-from raftq_cluster.backends.raft.transport.fence import fence_report
 from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.raft.values.repair import fetch_values, serve_values
 from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.readiness import Readiness
 from raftq_cluster.backends.sinks import discard_outcomes
-from raftq_cluster.backends.status import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.backends.values.loading import ValueLoader
 from raftq_cluster.backends.values.references import Reference
 from raftq_cluster.backends.values.source import Loaded
@@ -119,10 +99,6 @@ class RaftNode:
     _election_rate: ElectionRate
     _leftovers: Leftovers
     _readiness: Readiness
-    # Components that add, remove and discover members. Created by ``_set_up_membership``.
-    membership: MembershipChanges
-    _join_handler: JoinHandler
-    _discovery: PeerDiscovery
     # Components that take and receive snapshots. Created by ``_set_up_snapshots``.
     _compactor: Compactor
     _receiver: SnapshotReceiver
@@ -152,24 +128,24 @@ class RaftNode:
         # same at the next ``_tick``, the log is idle.
         self._last_write_number = files.store.last_number
 
-        # Disk space, updated at least once a second by ``_check_disk_space``.
-        self._disk_free_bytes = sys.maxsize
-        self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
-        # The disk counts as full when ``disk_left_bytes`` falls below this reserve.
+        # The disk counts as full when less than this reserve is left for new tasks.
         self._min_disk_left_bytes = reserve_bytes(
             env.compaction_limits.min_disk_free_bytes, env.segment_bytes
         )
-        self._segment_bytes = env.segment_bytes
-        self._spare_reserve_bytes = 0  # see ``Load.spare_reserve_bytes``
-        self._max_memory_bytes = env.max_memory_bytes
-        self._others_max_memory = NO_LIMIT
 
         self._set_up_engine(files, env)
+        self._quarantine = Quarantine(files, self.engine, env.network)
         self._set_up_values(files, env)
         self._set_up_checks(files, env)
-        # This must follow ``_set_up_checks``, which creates ``statuses``.
-        self._set_up_membership(env)
+        self.peers = Peers(self.identity, self.engine, self.rpc, self.statuses, env)
         self._set_up_snapshots(files, env)
+        users = DiskUsers(
+            self._compactor, self._receiver, self._spiller, self._disk_space, self.disk_watch
+        )
+        self.capacity = Capacity(
+            files, self.engine, self.statuses, users, self._min_disk_left_bytes, env
+        )
+        self._receiver.on_installed = self.capacity.report
 
     def _set_up_engine(self, files: NodeFiles, env: NodeEnvironment) -> None:
         # The engine, the snapshot sender and the clock monitor need each other, but the engine is created last. So the
@@ -268,10 +244,9 @@ class RaftNode:
         me = self.identity.node_id
         engine = self.engine
         applier = self.applier
-        self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
-        self.digests = DigestCheck(
-            me, engine, applier, self.values, env.monotonic, self._on_diverged
-        )
+        on_diverged = self._quarantine.on_diverged
+        self.hash_check = HashCheck(me, engine, applier, env.monotonic, on_diverged)
+        self.digests = DigestCheck(me, engine, applier, self.values, env.monotonic, on_diverged)
         self._tick_failure = LastingFailure("the periodic checks of this node fail")
         self._status_log = StatusLog(env.monotonic)
         self._election_rate = ElectionRate(env.monotonic)
@@ -282,24 +257,6 @@ class RaftNode:
             self._explain_outage,
             self._set_outage,
             lambda: self.value_reader.failure.warning,
-        )
-
-    def _set_up_membership(self, env: NodeEnvironment) -> None:
-        node_id = self.identity.node_id
-        data_dir_id = self.identity.data_dir_id
-        member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
-        upgrade = FormatUpgrade(self.engine, self.statuses)
-        self.membership = MembershipChanges(
-            self.engine,
-            self.rpc,
-            upgrade,
-            member,
-            env.monotonic,
-            refusal_to_grow(env.plan, node_id),
-        )
-        self._join_handler = JoinHandler(self.identity, self.engine, self.membership)
-        self._discovery = PeerDiscovery(
-            self.identity, env.plan, self._request, self.engine.fail, self.members_changed
         )
 
     def _set_up_snapshots(self, files: NodeFiles, env: NodeEnvironment) -> None:
@@ -334,7 +291,6 @@ class RaftNode:
             monotonic=env.monotonic,
             reserve_bytes=self._min_disk_left_bytes,
         )
-        self._receiver.on_installed = self._report_disk_space
 
     # --- starting and stopping -----------------------------------------------------------------
 
@@ -375,14 +331,10 @@ class RaftNode:
     async def _start(self) -> None:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
         peer_handler = self._peer_handler
-        me = self.identity
-        peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
-        peer_handler.check_membership = self._check_membership
-        peer_handler.handle_request = self._join_handler.handle_request
+        self.peers.admit_through(peer_handler)
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
-        peer_handler.check_version = self._check_version
         peer_handler.check_rollback = self._rollback_detector.check_rollback
-        peer_handler.mark_unusable = self._mark_rolled_back
+        peer_handler.mark_unusable = self._quarantine.on_out_of_date
         peer_handler.engine = self.engine
         self._compactor.is_replaying = True
         self.engine.start()
@@ -400,7 +352,7 @@ class RaftNode:
         else:
             self._readiness.start(is_ready=True)
         # Measure the disk again. The earlier measurement set space aside for the entries that were not yet replayed.
-        self._check_disk_space()
+        self.capacity.measure()
         self._compactor.is_replaying = False
         self._is_started = True
 
@@ -418,8 +370,7 @@ class RaftNode:
             self.statuses.tick()
             self._network.flush()
             await asyncio.sleep(TICK_S)
-        self._discovery.close()
-        self.membership.close()
+        self.peers.close()
         self.rpc.close()
         await self.digests.close()
         await self._receiver.close()
@@ -445,7 +396,7 @@ class RaftNode:
         parts = (self.value_reader, self._log_reader, self._compactor, self._receiver, self._sender)
         return (
             warnings_of(
-                *[part.failure for part in (*parts, self._rollback_detector, self.membership)],
+                *[part.failure for part in (*parts, self._rollback_detector, self.peers.changes)],
                 self._tick_failure,
             )
             + self._election_rate.warnings()
@@ -455,8 +406,7 @@ class RaftNode:
 
     @property
     def lacks_values(self) -> bool:
-        """Whether this node has cleared value files, and has not installed a snapshot since."""
-        return bool(self._files.store.inventory.cleared)
+        return self._files.lacks_values
 
     def _explain_outage(self) -> str:
         if not self.engine.consensus.is_leader_alive():
@@ -481,7 +431,7 @@ class RaftNode:
         self._files.store.note_committed(self.engine.raft.commit_index)
         self._spiller.consider()
         if self._wal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
-            self._report_disk_space()
+            self.capacity.report()
         # To save time, check only every few entries whether a snapshot is due.
         if self.applier.index >= self._compactor.next_index:
             self._compactor.consider()
@@ -497,7 +447,12 @@ class RaftNode:
 
     def members_changed(self) -> None:
         """Update the peers to which the network connects."""
-        self._network.set_peers(self._discovery.addresses(self._known_peers()))
+        self.peers.connect()
+
+    def lost_commits(self, evidence: str) -> None:
+        """Stop this node, because it has committed entries that the leader lacks. Blocks."""
+        self.statuses.has_lost_commits = True
+        self._quarantine.on_lost_commits(evidence)
 
     def failed(self, reason: str) -> None:
         """Report a fatal error to ``on_fatal``. During the start, ``open`` raises ``StartError`` instead."""
@@ -516,27 +471,8 @@ class RaftNode:
         new = shlex.quote(f"{directory}-recovered")
         return self.applier.poison.with_remedy(f"--data-dir {old} --new-data-dir {new}")
 
-    # --- members and their connections ---------------------------------------------------------
-
-    def administration(self) -> ClusterAdmin:
-        """Return the object that executes an operator's membership commands."""
-        return ClusterAdmin(self.identity, self.engine, self.membership, self._network)
-
     def _has_peers(self) -> bool:
         return len(self.engine.members) > 1
-
-    def _known_peers(self) -> tuple[Member, ...]:
-        in_log = self.engine.consensus.member_lists
-        found = self._discovery
-        return known_peers(in_log, found.committed_list, found.uncommitted_members)
-
-    def _check_membership(self, peer: api.PeerIdentity) -> str:
-        return check_peer(self.identity.cluster_id, self._known_peers(), peer)
-
-    def _check_version(self, peer: api.PeerIdentity) -> str:
-        if peer.max_log_format < self.engine.log_format:
-            return old_version_message(peer.node_id, peer.max_log_format, self.engine.log_format)
-        return ""
 
     def _is_eligible(self, voter: str) -> bool:
         """Return whether a voter is fit to lead. A voter with a skewed clock or a full disk is not."""
@@ -545,9 +481,6 @@ class RaftNode:
     def _may_append(self, size_bytes: int) -> bool:
         # A node that lacks the values of earlier entries must not count towards a majority (``values/DESIGN.md``).
         return not self.lacks_values and self._disk_space.may_append(size_bytes)
-
-    async def _request(self, address: str, request: bytes, timeout_s: float) -> bytes:
-        return await self._network.ask(address, request, timeout_s=timeout_s)
 
     # --- snapshots -----------------------------------------------------------------------------
 
@@ -600,74 +533,31 @@ class RaftNode:
     def _run_periodic_checks(self) -> None:
         replay_end = min(self._last_index_at_start, self.engine.raft.commit_index)
         self._files.progress.note_replayed(self.applier.index, replay_end)
-        self._check_disk_space()
+        self.capacity.measure()
         self._mark_idle_log()
         self._leftovers.tick()
         self._receiver.tick()
-        self.purger.tick(self.disk_left_bytes - self._min_disk_left_bytes)
+        self.purger.tick(self.capacity.disk_left_bytes - self._min_disk_left_bytes)
         self.value_reader.tick()
-        self.membership.tick()
+        self.peers.tick()
         self.disk_watch.tick(
             lacks_snapshot=self._receiver.is_disk_full, is_started=self._is_started
         )
-        self._check_other_members()
+        self.capacity.check_other_members()
         self.statuses.tick()
         self._clocks.tick()
         self.hash_check.tick()
         self._rollback_detector.tick()
         self.digests.tick()
         engine = self.engine
-        is_leaderless = not engine.consensus.leader and self._has_peers()
-        self._discovery.tick(self._known_peers(), engine.config_index, is_leaderless=is_leaderless)
         self._election_rate.tick(engine.raft.term, has_leader=bool(engine.consensus.leader))
         self._status_log.tick(
             engine.consensus.leader,
             engine.raft.term,
             self.statuses.members(),
-            self.disk_left_bytes,
+            self.capacity.disk_left_bytes,
             self._min_disk_left_bytes,
         )
-
-    def load(self) -> Load:
-        """Return how much memory and disk the state takes, and how much disk is left."""
-        machine = self.applier.machine
-        return Load(
-            *machine.usage(),
-            disk_free_bytes=self.disk_left_bytes,
-            stored_bytes=machine.stored_bytes,
-            value_file_bytes=self._files.store.inventory.total_bytes,
-            disk_room=self._disk_space.room(),
-            max_memory=self._others_max_memory,
-            overhead_bytes=machine.overhead_bytes(),
-            log_format=machine.rules,
-            seq=machine.seq,
-            spare_reserve_bytes=self._spare_reserve_bytes,
-        )
-
-    def _check_other_members(self) -> None:
-        """Record the other voters' lowest memory limit, and help followers with a full disk to catch up."""
-        consensus = self.engine.consensus
-        statuses = self.statuses
-        limits = [
-            NodeLimit(max_bytes, voter)
-            for voter in consensus.voters
-            if (max_bytes := statuses.report_of(voter).storage.max_memory_bytes) is not None
-        ]
-        self._others_max_memory = min(limits, default=NO_LIMIT)
-        for peer in consensus.peers():
-            progress = consensus.replication.of(peer)  # None unless this node is the leader
-            storage = statuses.report_of(peer).storage
-            if progress is not None and progress.is_up and storage.is_stuck:
-                load = self.load()
-                its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
-                has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
-                # This follower accepts no entries. Let it catch up from a snapshot in three cases:
-                # - The leader's state is at least a quarter smaller than the follower's, and so may fit.
-                # - The leader has already dropped log entries that the follower needs, so only a snapshot can help.
-                # - The follower has cleared its value files, and accepts only a snapshot.
-                is_behind_log = progress.next < self._wal.memory.first_index
-                if has_shrunk or is_behind_log or storage.lacks_values:
-                    self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
         """If the log was idle since the last ``_tick``, add a record of how far it is synced and committed.
@@ -679,94 +569,3 @@ class RaftNode:
         if store.last_number == self._last_write_number:
             store.wal.mark()
         self._last_write_number = store.last_number
-
-    def _report_disk_space(self) -> None:
-        self._check_disk_space()
-        self.statuses.tick()
-
-    def _check_disk_space(self) -> None:
-        try:
-            self._disk_free_bytes = self._files.data_dir.free_bytes()
-        except StorageError as error:
-            self._on_lost_directory(error)
-        # If the leader's snapshot does not fit, this node's own log may be in its way. Compact it as on a full disk.
-        self._compactor.tick(0 if self._receiver.is_disk_full else self._disk_free_bytes)
-        self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
-        self._spare_reserve_bytes = self._compactor.spare_reserve_bytes(self._segment_bytes)
-        # Let the compaction of mostly unused value files take up to half of the disk reserve, because it frees more
-        # space than it uses.
-        self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
-        if self._spiller.is_disk_full or self._receiver.is_disk_full:
-            self.disk_left_bytes = min(self.disk_left_bytes, 0)
-        room_bytes = self.disk_left_bytes - self._min_disk_left_bytes
-        if room_bytes > 0:
-            room_bytes += self._compactor.expendable_log_bytes()
-        load = self.load()
-        self._disk_space.note_measured(
-            room_bytes, self.applier.index, load.value_bytes // max(1, load.tasks)
-        )
-        self.statuses.is_full = room_bytes < 0
-        self.statuses.storage = StorageUse(
-            load.memory_bytes,
-            load.value_file_bytes,
-            self._max_memory_bytes,
-            self._compactor.used_bytes(),
-            room_bytes,
-            self.disk_watch.is_stuck,
-            lacks_values=self.lacks_values,
-        )
-
-    # --- a data directory that cannot be used any more -----------------------------------------
-
-    def _on_diverged(self, divergence: Divergence) -> None:
-        """Stop this diverged node and mark its directory unusable. Blocks, so that no request is served meanwhile."""
-        identity = self.identity
-        self._network.flush()  # send buffered messages now, because the engine is about to stop
-        report = divergence_report(identity.node_id, identity.cluster_id, divergence)
-        path = self._mark_diverged(report)
-        self.engine.fail(divergence_message(identity.node_id, divergence, path))
-
-    def lost_commits(self, evidence: str) -> None:
-        """Stop this node, because it has committed entries that the leader lacks. Blocks.
-
-        This node may have the last copy of these entries. If it kept running, the leader would overwrite them.
-        """
-        self.statuses.has_lost_commits = True
-        path = self._mark_diverged(lost_commits_report(self.identity.node_id, evidence))
-        self.engine.fail(f"{evidence}: the node stops, and {path} says what to do")
-
-    def _mark_diverged(self, report: str) -> str:
-        """Keep the node from starting with this data directory again, by writing ``report`` into the directory.
-
-        Return the report's path, for the error message. If the write fails, return a pointer to the documentation.
-        """
-        try:
-            return str(self._files.data_dir.mark_unusable(report))
-        except StorageError as error:
-            return f"no report could be written ({error}); docs/recovery.md"
-
-    def _mark_rolled_back(self, rejection: api.RolledBackError) -> None:
-        """Record on disk that this data directory is out of date, so that it cannot be used. Blocks.
-
-        Only peers can detect that. Without the record, the node could start again while they are down.
-        """
-        data_dir = self._files.data_dir
-        if isinstance(rejection, api.ClusterReplacedError):
-            report = fence_report(str(rejection), data_dir.path.absolute())
-        else:
-            report = rollback_report(str(rejection))
-        try:
-            data_dir.mark_unusable(report, OLDER_COPY_REPORT_NAME)
-        except StorageError as error:
-            _log.error("the report could not be written: %s", error)
-
-    def _on_lost_directory(self, error: StorageError) -> None:
-        """Stop the node, because its data directory is gone and new writes would not survive a restart.
-
-        A node without peers keeps running instead, so that the operator can export its tasks.
-        """
-        if self._has_peers():
-            self.engine.fail(f"the data directory is gone: {error}")
-        elif self._disk_free_bytes:  # log only once: later calls see the 0 that is set below
-            _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
-        self._disk_free_bytes = 0

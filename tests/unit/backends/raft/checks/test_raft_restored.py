@@ -113,7 +113,7 @@ async def test_restored_node_can_be_replaced(three):
     with pytest.raises(StartError):
         await three.start("n3")
     three.backends.pop("n3")
-    await three.running("n1").membership.request_change("remove", "n3")
+    await three.running("n1").peers.changes.request_change("remove", "n3")
     await three.join("n4", through="n1")
     await three.do("n4", put("b"))
     assert len(await three.digests()) == 1
@@ -126,7 +126,7 @@ async def test_new_node_with_former_name_is_not_taken_for_rollback(three, monkey
     await until_reported(three, "n3", three.backends["n3"])
     before = three.running("n3").identity.data_dir_id
     await three.end("n3")
-    await three.running("n1").membership.request_change("remove", "n3")
+    await three.running("n1").peers.changes.request_change("remove", "n3")
     three.disks["n3"] = VirtualDisk()
     await three.join("n3", through="n1")
     # The position of the former member is still known.

@@ -87,7 +87,7 @@ async def test_add_member_as_learner_votes_only_after_promotion(three: RaftClust
     leader = three.backends[three.leader()]
     await leader.change_members(AddMember(three.addresses["n4"], voter=False))
     await starting
-    three.running(three.leader()).membership.tick()
+    three.running(three.leader()).peers.changes.tick()
     assert "n4" not in voters(three, three.leader())
     await leader.change_members(PromoteMember("n4"))
     assert "n4" in voters(three, three.leader())
@@ -107,7 +107,7 @@ async def test_add_member_rejects_removed_node_still_running(
 ) -> None:
     monkeypatch.setattr("raftq_cluster.backends.raft.membership.admin.ASK_S", 1.0)
     leader, removed = three.leader(), three.follower()
-    monkeypatch.setattr(three.running(removed)._discovery, "tick", lambda *_, **__: None)
+    monkeypatch.setattr(three.running(removed).peers._discovery, "tick", lambda *_, **__: None)
     await three.backends[leader].change_members(RemoveMember(removed))
     error = await refused(three, leader, AddMember(three.addresses[removed], voter=True))
     assert error.code == "change_refused"
