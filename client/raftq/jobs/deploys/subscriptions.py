@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import PermissionDenied, ProtocolError
+from raftq.errors import PermissionDenied
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.wire.subscriptions import Subscription
 
@@ -25,12 +25,11 @@ async def declare_subscriptions(
 
     Raises:
         PermissionDenied: the token may not subscribe a function.
-        ProtocolError: a function has ``on=``, and the node is too old for topics.
     """
     wanted = {function.queue: spec_of(function).config.topics for function in functions}
     stored: dict[tuple[str, str], Subscription] = {}
     for path in dict.fromkeys(function.app.path for function in functions):
-        with suppress(PermissionDenied, ProtocolError):
+        with suppress(PermissionDenied):
             found = await client.subscriptions.list(path or "/")
             stored |= {
                 (subscription.topic, subscription.queue): subscription
