@@ -156,7 +156,7 @@ def test_shard_that_skips_a_release_is_refused(
 
 
 def test_node_on_postgres_starts_only_after_the_old_ones_have_stopped(
-    tmp_path: Path, oldest: Version
+    tmp_path: Path, oldest: Version, previous: Version
 ) -> None:
     schema = f"raftq_skipped_{os.getpid()}"
     database = ("--postgres-dsn", shared_server().dsn, "--postgres-schema", schema)
@@ -174,3 +174,6 @@ def test_node_on_postgres_starts_only_after_the_old_ones_have_stopped(
             _use_client_of(oldest, new, "after")
             old.start()
             until(lambda: REFUSAL in " ".join(client.cluster.status().warnings), "the node warns")
+            _restart(old, previous)
+            _check_worker_is_listed(old, new, "at-previous")
+            _check_worker_is_listed(new, old, "at-new")
