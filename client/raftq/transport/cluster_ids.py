@@ -178,7 +178,15 @@ class ClusterIds:
         return None
 
     def _warn_if_mixed(self, node: Node) -> None:
-        others = [other for other in self._nodes if _in_different_clusters(node, other)]
+        others = [
+            other
+            for other, channel in zip(self._nodes, self._channels, strict=True)
+            if _in_different_clusters(node, other)
+            # The id of a recovered cluster ends with that of the old one, whose addresses it may have taken over.
+            and not (
+                channel.cluster_id is None and node.cluster_id.endswith(f".{other.cluster_id}")
+            )
+        ]
         if others and not self._has_warned:
             self._has_warned = True
             _log.warning(

@@ -178,6 +178,17 @@ async def test_failover_warns_with_addresses_of_mixed_clusters(caplog):
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(("answer", "warnings"), [(LOST, 0), (NO_LEADER, 1)])
+async def test_failover_warns_of_replaced_cluster_only_while_it_is_connected(
+    caplog, answer, warnings
+):
+    client = failover(NodeOf("old", answer), NodeOf("new.old", DONE), backoff=ONE_ROUND)
+    with pytest.raises(raftq.RaftqError):
+        await modify(client)
+    assert len(caplog.records) == warnings
+
+
+@pytest.mark.asyncio
 async def test_text_channel_caches_cluster_id_until_disconnect():
     async with scripted() as node:
         channel = TextChannel(*parse_urls(node.url))
