@@ -124,7 +124,8 @@ class ReplaceMemberRequest(Document):
     """Replace a member. The new node joins, catches up and becomes a voter; then the old member is removed.
 
     ``by`` is the id of another member, or the peer address (``HOST:PORT``) of a node that waits to join. If this takes
-    longer than 7 seconds, the response is ``unavailable``. Send the same request again, and the node continues.
+    longer than 7 seconds, the response is ``unavailable``. Send the same request again, and the node continues. A
+    learner is replaced by a learner.
     """
 
     id: MemberId

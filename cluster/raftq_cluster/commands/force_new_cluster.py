@@ -116,10 +116,13 @@ def _recover(
         target = new_dir or directory / STAGING_NAME
         try:
             identity = write_new_cluster(files, target, survivor, SystemRandom())
-            carry_over(survivor, events, directory, target, identity.cluster_id)
-        except BaseException:
+        except StartError as error:
             directory_swap.discard_staged(directory)  # it may have filled the disk
-            raise
+            raise StartError(
+                f"{error.sentence}. The old files are intact. The command needs space for a copy of"
+                " them, in the data directory or in an empty NEW_DIR"
+            ) from error
+        carry_over(survivor, events, directory, target, identity.cluster_id)
         return identity if new_dir else directory_swap.swap(files, directory)
 
 
@@ -166,8 +169,8 @@ def _check_cluster_is_lost(survivor: Survivor) -> None:
         raise StartError(f"node {node_id} is the only member of its cluster already: start it")
     if alive := reachable_members(survivor.others):
         raise StartError(
-            f"{alive[0].id} is not lost: something listens at {alive[0].peer}. Start this node again if a"
-            " majority of the members can run; else stop that one first"
+            f"{alive[0].id} is not lost: something listens at {alive[0].peer}. If a majority of the voters"
+            f" can run, start {node_id} again instead. Otherwise stop {alive[0].id} first"
         )
 
 

@@ -243,7 +243,7 @@ def _check_peers(settings: Settings, origins: Mapping[str, str]) -> None:
     if settings.learner and (settings.initial_cluster or settings.join in {"", JOIN_WAIT}):
         raise _usage_error(
             f"{_origin_or_flag('learner', origins)} needs --join with the peer addresses of the cluster,"
-            " and no --initial-cluster"
+            " and no --initial-cluster; with --join wait, omit it, because raftq cluster add or replace sets the role"
         )
     if settings.initial_cluster and settings.join == JOIN_WAIT:
         raise _usage_error(

@@ -54,7 +54,7 @@ class Owner:
     def check_rollback(self, peer: PeerIdentity) -> str:
         return self.lost and f"{self.lost} {peer.log_end}"
 
-    def on_rejected(self, rejection: NodeRejectedError) -> None:
+    def on_rejected(self, _peer: str, rejection: NodeRejectedError) -> None:
         self.rejections.append((str(rejection), isinstance(rejection, RolledBackError)))
 
     def on_frame(self, peer: str, frame: bytes) -> None:

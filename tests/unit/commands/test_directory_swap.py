@@ -118,7 +118,7 @@ def test_force_new_cluster_frees_its_space_if_disk_is_full(monkeypatch):
             return write_new_cluster(*arguments)
 
         patch.setattr(force_new_cluster, "write_new_cluster", write_with_full_disk)
-        assert "No space left on device" in force().stderr
+        assert "No space left on device. The old files are intact" in force().stderr
     assert contents(DIRECTORY) == OLD
     assert list(DIRECTORY.glob("recovery-*")) == []
 

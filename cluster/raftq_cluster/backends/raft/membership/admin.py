@@ -196,6 +196,12 @@ class ClusterAdmin:
         new = self._member(replacement)
         if needs_vote:
             await self._make_voter(new, old.id)
+        elif new.voter or new.is_joining:
+            raise RpcError(
+                "change_refused",
+                f"node {old.id} is a learner, but {new.id} has joined as a voter: remove {new.id} and start"
+                f" the new node with --learner, or keep the voter and remove {old.id}",
+            )
         await self._remove(old.id, "remove")
 
     def _member(self, node_id: str) -> Member:

@@ -170,7 +170,10 @@ class Bootstrap:
                     data_dir_ids[name] = response.data_dir_id
             if not missing:
                 return _form_cluster(addresses, data_dir_ids)
-            await self._pause_and_warn(f"for {', '.join(missing)} to form the cluster")
+            await self._pause_and_warn(
+                f"for {', '.join(missing)} to form the cluster;"
+                " if it exists elsewhere, add a member's address to --join"
+            )
 
     async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Response | None]:
         requests = [self._ask(address, IdentifyRequest()) for address in addresses.values()]
@@ -259,6 +262,10 @@ class Bootstrap:
     async def _request_until_joined(self, addresses: tuple[str, ...]) -> BootstrapResult:
         is_learner = isinstance(self._plan, JoinCluster) and self._plan.is_learner
         request = (LearnerRequest if is_learner else JoinRequest)(peer=self._new_node.peer)
+        # An older node closes the connection without a reason.
+        goal = (
+            "to join a cluster" + " as a learner, which needs a leader of 0.3 or later" * is_learner
+        )
         while True:
             reasons = []
             self._failures.clear()
@@ -273,7 +280,7 @@ class Bootstrap:
                 if reason := _retry_reason(response):
                     reasons.append(reason)
             distinct = dict.fromkeys([*reasons, *self._failures.values()])
-            await self._pause_and_warn(f"to join a cluster: {'; '.join(distinct)}")
+            await self._pause_and_warn(f"{goal}: {'; '.join(distinct)}")
 
     def _result_of_join(self, response: JoinAccepted | AdmitNotice) -> BootstrapResult:
         members = decode_member_list(response.members)

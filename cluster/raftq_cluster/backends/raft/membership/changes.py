@@ -92,6 +92,7 @@ class MembershipChanges:
         refusal_to_grow: str = "",
     ) -> None:
         self.failure = LastingFailure("the new address of this node is not known yet")
+        self.join_failure = LastingFailure("a new node cannot join")
         self._engine = engine
         self._rpc = rpc
         self._upgrade = upgrade
@@ -176,6 +177,7 @@ class MembershipChanges:
         If ``member.is_joining`` is set, the leader promotes the node once it has caught up.
         """
         if self._refusal_to_grow:  # retryable, so that a joining node waits for this node's restart
+            self.join_failure.note(self._refusal_to_grow)
             raise RpcError("change_refused", self._refusal_to_grow, is_retryable=True)
         # Refuse a node that any shard has banned. All shards share one certificate authority, so the banned node's
         # certificate would be accepted in this shard too.

@@ -45,12 +45,17 @@ class PeerHandler:
         end = None if engine is None else engine.consensus.last_position()
         return self.me._replace(log_end=end, max_log_format=self.max_format)
 
-    def on_rejected(self, rejection: NodeRejectedError) -> None:
+    def on_rejected(self, peer: str, rejection: NodeRejectedError) -> None:
         """Stop this node. If its data directory is out of date, first mark that as unusable."""
-        if self.engine is not None:
-            if isinstance(rejection, RolledBackError):
-                self.mark_unusable(rejection)
-            self.engine.fail(str(rejection))
+        engine = self.engine
+        # This node still dials a banned peer until it knows that the ban is committed, but does not obey it.
+        if engine is None or any(
+            row.id == peer for row in engine.consensus.member_lists[-1].banned
+        ):
+            return
+        if isinstance(rejection, RolledBackError):
+            self.mark_unusable(rejection)
+        engine.fail(str(rejection))
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         if self.engine is not None:

@@ -85,7 +85,7 @@ def refusal_to_grow(plan: Plan, node_id: str) -> str:
     if isinstance(plan, Standalone):
         remedy = "add --join wait to its flags"
     elif isinstance(plan, InitialCluster) and set(plan.addresses) == {node_id}:
-        remedy = "replace its --initial-cluster and any --join with --join wait"
+        remedy = "replace its --initial-cluster and any --join with --join wait, or list the other nodes in both"
     else:
         return ""
     return (

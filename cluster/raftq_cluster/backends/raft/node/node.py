@@ -397,6 +397,7 @@ class RaftNode:
         return (
             warnings_of(
                 *[part.failure for part in (*parts, self._rollback_detector, self.peers.changes)],
+                self.peers.changes.join_failure,
                 self._tick_failure,
             )
             + self._election_rate.warnings()

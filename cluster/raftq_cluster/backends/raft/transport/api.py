@@ -81,8 +81,8 @@ class PeerCallbacks(Protocol):
         """Return the evidence that a member runs on an old copy of its data directory; "" if there is none."""
         ...
 
-    def on_rejected(self, rejection: NodeRejectedError) -> None:
-        """Shut down, because a member has rejected this node. The class of ``rejection`` says why."""
+    def on_rejected(self, peer: str, rejection: NodeRejectedError) -> None:
+        """Shut down, because the member ``peer`` has rejected this node. The class of ``rejection`` says why."""
         ...
 
     def on_frame(self, peer: str, frame: bytes) -> None:

@@ -96,9 +96,8 @@ async def test_bootstrap_waits_while_an_address_is_wrong(
         await asyncio.sleep(0)
     waiting.cancel()
     assert all(directory.start is None for directory in world.directories.values())
-    assert set(caplog.messages) == {
-        "waiting for n1 (wrong:1 cannot be reached) to form the cluster"
-    }
+    (message,) = set(caplog.messages)
+    assert message.startswith("waiting for n1 (wrong:1 cannot be reached) to form the cluster; ")
 
 
 @pytest.mark.parametrize("name", THREE)

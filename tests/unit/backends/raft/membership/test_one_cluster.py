@@ -11,12 +11,14 @@ from tests.support.virtual.raft_node import DIRECTORY
 from tests.support.virtual.raft_operations import put
 
 from free_ports import free_address
+from raftq_cluster.backends import lasting_failure
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.member_changes import AddMember, RemoveMember, ReplaceMember
+from raftq_cluster.backends.member_changes import AddMember, BanMember, RemoveMember, ReplaceMember
 from raftq_cluster.backends.raft.membership import bootstrap
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Standalone
 from raftq_cluster.backends.raft.salvage import salvage
+from raftq_cluster.backends.raft.transport.api import ClusterReplacedError
 from raftq_cluster.config import EXIT_USAGE, StartError
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
@@ -59,11 +61,15 @@ async def cancel(task):
 # --- a node that would found a cluster alone --------------------------------------------------------
 
 
-async def test_join_waits_until_founder_has_restarted_with_join_wait(cluster, founding, caplog):
+async def test_join_waits_until_founder_has_restarted_with_join_wait(
+    cluster, founding, caplog, monkeypatch
+):
+    monkeypatch.setattr(lasting_failure, "LASTING_S", 0.0)
     await cluster.start("n1", founding)
     joining = asyncio.create_task(cluster.join("n2", through="n1"))
     await cluster.until(lambda: joining.done() or "--join wait" in caplog.text)
     assert votes(cluster, "n1") == {"n1": True}
+    assert "--join wait" in cluster.backends["n1"].status().failures[0]
     await cluster.end("n1")
     await cluster.start("n1", WAIT)
     await joining
@@ -203,3 +209,20 @@ async def test_emptied_first_site_fails_back_with_its_usual_flags(sites):
     await sites.do("far", put("after"))
     assert votes(sites, "far") == {"n1": True, "n2": True, "n3": True, "far": False}
     assert tasks_of(sites, "far") == {"before", "during", "after"}
+
+
+async def test_banned_node_cannot_fence_nodes_that_still_dial_it(sites):
+    await sites.end("far")
+    await sites.backends["n1"].change_members(BanMember("far", undo=False))
+    await sites.do("n1", put("after the ban"))
+    sites.running("n1")._peer_handler.on_rejected("far", ClusterReplacedError("replaced"))
+    assert sites.fatal["n1"] == []
+    sites.running("n1")._peer_handler.on_rejected("n2", ClusterReplacedError("replaced"))
+    assert sites.fatal["n1"] == ["replaced"]
+
+
+async def test_replace_member_refuses_to_swap_learner_for_voter(sites):
+    await sites.join("far2", through="n1")
+    with pytest.raises(BackendError, match="start the new node with --learner"):
+        await sites.backends["far2"].change_members(ReplaceMember("far", "far2"))
+    assert "far" in votes(sites, "far2")
