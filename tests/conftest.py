@@ -22,6 +22,8 @@ from hypothesis.internal.conjecture import providers
 from tests import tiers
 from tests.support.requirements import TIER
 
+pytest_plugins = ["tests.support.seeded.plugin"]
+
 settings.register_profile(
     "ci",
     max_examples=60,

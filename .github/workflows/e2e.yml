@@ -15,6 +15,7 @@ jobs:
       - uses: actions/setup-node@v6
         with: {node-version: lts/*}
       - run: scripts/test --all
+        env: {RAFTQ_TEST_SEED: "${{ github.run_id }}"}
   shards:
     runs-on: ubuntu-latest
     timeout-minutes: 60

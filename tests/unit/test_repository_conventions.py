@@ -30,6 +30,7 @@ UNFINISHED: Final = re.compile(
 
 # Spares the parsing of most modules.
 MAY_BIND_IT: Final = re.compile(r"\bit(?: in | :?=|[,:)])")
+REAL_TIME: Final = re.compile(r"mark\.real_time|asyncio\.run\(")
 WORD: Final = re.compile(r"\w+")
 COMMENT: Final = re.compile(r"#.*")
 # In docstrings: names in backquotes, and the errors that a section "Raises:" lists.
@@ -86,8 +87,7 @@ def facts(path: Path) -> Facts:
             untaken += untaken_arguments(node)
             shadowed += shadowed_types(node)
     is_unit_test = path.parts[:2] == ("tests", "unit")
-    nodes = ast.walk(module) if is_unit_test and ".sleep(" in text else ()
-    sleeps = tuple(node.lineno for node in nodes if isinstance(node, ast.Call) and is_sleep(node))
+    sleeps = tuple(real_sleeps(module)) if is_unit_test and ".sleep(" in text else ()
     says = ast.get_docstring(module) is not None
     return Facts(says, tuple(functions), sleeps, tuple(untaken), tuple(shadowed))
 
@@ -120,12 +120,22 @@ def shadowed_types(node: ast.ClassDef) -> list[str]:
     return [f"{node.name}.{method.name}" for method in methods if method.name in named]
 
 
-def is_sleep(call: ast.Call) -> bool:
+def real_sleeps(module: ast.Module) -> Iterator[int]:
+    """Yield the lines that wait for real time. On virtual time, ``asyncio.sleep`` does not."""
+    texts = {part: ast.unparse(part) for part in module.body}
+    marks = "".join(text for text in texts.values() if text.startswith("pytestmark"))
+    for part, text in texts.items():
+        waiting = {"time", "asyncio"} if REAL_TIME.search(marks + text) else {"time"}
+        calls = [node for node in ast.walk(part) if isinstance(node, ast.Call)]
+        yield from (call.lineno for call in calls if is_sleep(call, waiting))
+
+
+def is_sleep(call: ast.Call, modules: set[str]) -> bool:
     function = call.func
     return (
         isinstance(function, ast.Attribute)
         and function.attr == "sleep"
-        and ast.unparse(function.value) in {"time", "asyncio"}
+        and ast.unparse(function.value) in modules
         and ast.unparse(call.args[0]) != "0"
     )
 

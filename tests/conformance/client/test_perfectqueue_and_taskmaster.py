@@ -7,12 +7,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
 from tests.support.in_process.deployments import DEPLOYMENTS, Cluster
+from tests.support.waiting import until
 
 from raftq import App, AsyncClient, JobNotFound, Reject
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.real_time]
 
 ran: list[object] = []
 app = App("/old")

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from tests.support.auth.tokens import Tokens, all_but, secret_of
 from tests.support.in_process.http_node import Answer, Header, Peer, serving
-from tests.support.in_process.node import MEMORY, RAFT, current_store, until
+from tests.support.in_process.node import MEMORY, RAFT, current_store
+from tests.support.waiting import until
 
 from raftq_cluster.dialects.entroq.routes import ROUTES
 

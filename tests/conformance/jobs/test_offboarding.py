@@ -31,6 +31,8 @@ from tests.support.in_process.services import ask
 import raftq
 from raftq.cli.error_messages import CONFLICT, OK
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest_asyncio.fixture(params=[MEMORY, RAFT, POSTGRES, ELSEWHERE])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:

@@ -12,9 +12,10 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 from tests.support.in_process.backend_subjects import ANSWER_S
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.server import FAST, PostgresServer, fresh_schema
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq_cluster.backends import readiness
 from raftq_cluster.backends.api import BackendError

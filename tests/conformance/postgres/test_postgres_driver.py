@@ -5,7 +5,8 @@ from contextlib import closing
 
 import pytest
 from psycopg.conninfo import make_conninfo
-from tests.support.postgres.nodes import connection_to, until
+from tests.support.postgres.nodes import connection_to
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres.connections import Database, connect
 from raftq_cluster.backends.postgres.driver import ServerError

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.server import shared_server
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import connections
 from raftq_cluster.backends.postgres.connections import Database, connect

@@ -8,9 +8,10 @@ import asyncpg
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import PlainNode, connection_to, node_over, until
+from tests.support.postgres.nodes import PlainNode, connection_to, node_over
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify
+from tests.support.waiting import until
 
 from raftq.postgres import insert
 from raftq_cluster.auth.tokens import Cap

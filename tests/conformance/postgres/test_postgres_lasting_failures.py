@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from psycopg.conninfo import make_conninfo
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.state_machine.task_table import claim, modify
+from tests.support.waiting import until
 
 from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.backends import lasting_failure, readiness

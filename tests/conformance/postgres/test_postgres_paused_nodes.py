@@ -7,8 +7,9 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.state_machine.task_table import modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import log_connection, schema, snapshots
 from raftq_cluster.backends.postgres.batches import Batch

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.processes.poisoned_raftqd import raise_on_poison_tasks
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq.wire.export_file import Reader
 from raftq_cluster.backends.api import BackendError

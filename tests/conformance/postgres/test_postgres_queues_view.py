@@ -3,8 +3,9 @@
 from typing import Any
 
 import pytest
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.state_machine.task_table import claim, configure, modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import maintenance
 from raftq_cluster.backends.postgres.connections import Database

@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 from tests.support.postgres.backends import postgres_backend
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.server import shared_server
 from tests.support.state_machine.task_table import claim, modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import primary, schema
 from raftq_cluster.backends.postgres.connections import Database

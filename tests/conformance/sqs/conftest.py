@@ -11,6 +11,7 @@ import pytest_asyncio
 from botocore.config import Config
 from botocore.exceptions import ClientError
 from tests.support.in_process.http_node import Node, serving
+from tests.support.seeded.world import use_real_time
 
 _SESSION = boto3.Session("key", "secret", region_name="eu-west-1")
 
@@ -57,6 +58,7 @@ class Sqs:
 @pytest_asyncio.fixture
 async def sqs(store: str) -> AsyncIterator[Sqs]:
     del store  # it must be chosen before the node starts
+    use_real_time()
     async with serving() as node:
         sqs = Sqs(node)
         yield sqs

@@ -5,9 +5,10 @@ from tests.conformance.workflows.shop import (
     ORDER,
     shop,
 )
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
 from tests.support.in_process.services import ask, other_shard, postgres, raft
 from tests.support.in_process.shard_pair import client_of, joined_shards
+from tests.support.waiting import until
 
 import raftq
 

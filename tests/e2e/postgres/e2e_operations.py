@@ -18,13 +18,14 @@ import asyncpg
 import pytest
 from tests.support.in_process.backend_subjects import Subject
 from tests.support.postgres.cutting_proxy import CuttingProxy
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.pooler import Pooler
 from tests.support.postgres.server import FAST, PostgresServer, find_binaries
 from tests.support.postgres.sizes import LOG_AFTER_SNAPSHOT, TABLE_BYTES
 from tests.support.postgres.standby import PostgresPair
 from tests.support.processes.node import NodeProcess, run_raftq, run_raftqd
 from tests.support.state_machine.task_table import claim, modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import snapshots
 from raftq_cluster.backends.postgres.connections import Database

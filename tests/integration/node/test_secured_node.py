@@ -5,11 +5,11 @@ import signal
 import socket
 import ssl
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from tests.support.processes.cluster import until
 from tests.support.processes.node import run_raftqd
 from tests.support.processes.secured_node import SecuredNode, run_raftq
 
@@ -30,13 +30,6 @@ def url(request, node):
     return getattr(node, request.param)
 
 
-def eventually(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, "it does not come true"
-        time.sleep(0.05)
-
-
 def client_of(node, url, name="ops", **options):
     options = {"timeout": WAIT_S, **options}
     return raftq.Client(url, credentials=node.credentials(name), **options)
@@ -46,7 +39,7 @@ def test_worker_runs_with_minimal_permissions(node):
     node.grant("worker", "claim,change,delete:mail*", "insert:mail/err")
     done = []
     with client_of(node, node.url) as client:
-        eventually(lambda: _is_known(node, node.url, "worker"))
+        until(lambda: _is_known(node, node.url, "worker"))
         client.put_many([raftq.Insert("mail", number) for number in range(10)])
         worker = raftq.Worker(
             raftq.Client(node.url, credentials=node.credentials("worker")),
@@ -73,7 +66,7 @@ def _is_known(node, url, name):
 def test_token_is_limited_to_its_grants(node, url):
     name = f"reader-{url.partition(':')[0]}"
     node.grant(name, "read:a*")
-    eventually(lambda: _is_known(node, url, name))
+    until(lambda: _is_known(node, url, name))
     with client_of(node, url) as ops, client_of(node, url, name) as reader:
         ops.put("a/1", 1)
         ops.put("b", 2)
@@ -133,7 +126,7 @@ def test_node_loads_renewed_certificates_without_restart(node):
     with client_of(node, node.url) as client:
         client.put("renewed", 1)
         node.certify()
-        eventually(lambda: _serial(node) != before)
+        until(lambda: _serial(node) != before)
         client.put("renewed", 2)  # over the connection of before
     with client_of(node, node.url) as client:
         assert len(client.tasks("renewed")) == 2
@@ -142,7 +135,7 @@ def test_node_loads_renewed_certificates_without_restart(node):
 def test_sighup_reloads_files_and_node_continues(node):
     before = node.process.logs().count("certificate read")
     os.kill(node.process.pid, signal.SIGHUP)
-    eventually(lambda: node.process.logs().count("certificate read") > before)
+    until(lambda: node.process.logs().count("certificate read") > before)
     with client_of(node, node.url) as client:
         assert client.time() > 0
 

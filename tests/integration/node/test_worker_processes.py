@@ -5,7 +5,6 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import pytest
+from tests.support.processes.cluster import until
 from tests.support.processes.node import NodeProcess, child_environment
 from tests.support.processes.process_end import pidfd_open
 
@@ -340,10 +340,3 @@ def test_supervisor_logs_stack_of_frozen_worker_and_kills_it(staffed: Shop) -> N
     assert staffed.enqueue("trouble", "frozen").result(timeout=PATIENCE_S) == "done by another"
     until(lambda: "has died (Aborted)" in staffed.log())
     assert "in trouble" in staffed.log()
-
-
-def until(condition: Callable[[], bool]) -> None:
-    give_up_at = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < give_up_at
-        time.sleep(0.02)

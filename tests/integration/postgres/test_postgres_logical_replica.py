@@ -6,9 +6,10 @@ from itertools import count
 import pytest
 import pytest_asyncio
 from tests.support.postgres.logical import ROLE, admin_dsn, logical_server, node_dsn, run_sql
-from tests.support.postgres.nodes import connection_to, node_over, until
+from tests.support.postgres.nodes import connection_to, node_over
 from tests.support.postgres.server import PostgresServer
 from tests.support.state_machine.task_table import claim, modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres import schema
 from raftq_cluster.backends.postgres.connections import Database

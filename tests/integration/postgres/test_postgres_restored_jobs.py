@@ -7,9 +7,9 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 from tests.support.client.workers import serving
-from tests.support.postgres.nodes import until
 from tests.support.postgres.server import fresh_flags, shared_server
 from tests.support.processes.node import NodeProcess
+from tests.support.waiting import until
 
 import raftq
 from free_ports import free_ports

@@ -1,7 +1,7 @@
-"""Helpers for worker tests: a background worker, a handler that blocks until released, and polling without sleeps."""
+"""Helpers for worker tests: a background worker, and a handler that blocks until released."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import chain
 from typing import Any, Final
@@ -10,15 +10,9 @@ from raftq import AsyncClient, ConnectionLost, Modification, OutcomeUnknown, Tas
 from raftq.client.async_client import calls_of
 from raftq.testing import MemoryQueue
 from raftq.worker.worker import control_of
+from tests.support.waiting import until
 
 WAIT_TIMEOUT_S: Final = 60.0  # long enough for a busy machine
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until a condition holds."""
-    async with asyncio.timeout(WAIT_TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 @asynccontextmanager

@@ -35,6 +35,7 @@ from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import NS_PER_MS, SPILL_ALL, FakeClocks, RaftNode
+from tests.support.waiting import until
 
 S = TypeVar("S", bound=Server)
 
@@ -149,13 +150,6 @@ class ServedNode(Generic[S]):
     def sweep_connections(self, *, later_s: float) -> None:
         """Run the server's check for timed-out connections as if ``later_s`` seconds had passed."""
         self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Return once a condition holds."""
-    async with asyncio.timeout(ANSWER_S):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 @asynccontextmanager

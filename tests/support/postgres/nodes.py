@@ -1,7 +1,6 @@
 """Nodes on the PostgreSQL backend. They use the database's clock, unless a test passes its own."""
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -10,7 +9,7 @@ import asyncpg
 from raftq_cluster.backends.api import Backend
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core.queries import Time
-from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.in_process.backend_subjects import Subject
 from tests.support.postgres.backends import postgres_backend
 
 
@@ -51,13 +50,3 @@ async def connection_to(database: Database) -> AsyncIterator[asyncpg.Connection]
         yield connection
     finally:
         await connection.close()
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Poll until a condition holds. ``condition`` may be a plain or an async function."""
-    async with asyncio.timeout(ANSWER_S):
-        while True:
-            found = condition()
-            if await found if asyncio.iscoroutine(found) else found:
-                return
-            await asyncio.sleep(0.01)

@@ -30,6 +30,7 @@ from free_ports import free_ports
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.connections import Database
 from tests.support import requirements
+from tests.support.seeded.world import use_real_time
 
 DSN_VARIABLE: Final = "RAFTQ_TEST_PG_DSN"
 BINARIES_VARIABLE: Final = "RAFTQ_TEST_PG_BIN"
@@ -222,13 +223,18 @@ class ForeignServer:
 Server = PostgresServer | ForeignServer
 
 
-@cache
 def shared_server() -> Server:
-    """The server of this test process, started at the first call.
+    """The server of this test process, started at the first call. The calling test continues on real time.
 
     Call it in the main thread: the server ends with the thread that started it.
     """
     requirements.refuse_in_quick_tier("PostgreSQL")
+    use_real_time()
+    return _start_shared_server()
+
+
+@cache
+def _start_shared_server() -> Server:
     dsn = os.environ.get(DSN_VARIABLE, "")
     if dsn:
         return ForeignServer(dsn)

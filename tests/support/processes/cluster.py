@@ -27,7 +27,7 @@ _PAUSE_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.1
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
+def until(condition: Callable[[], bool], what: str = "the condition holds") -> None:
     """Poll until a condition holds. Use this only if there is no event to wait for.
 
     Raises:

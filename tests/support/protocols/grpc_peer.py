@@ -18,6 +18,7 @@ from grpc_status import rpc_status
 from raftq_cluster.dialects.entroq.routes import ROUTES
 from tests.support.in_process.http_node import Answer, Node
 from tests.support.protocols.entroq_peer import Entroq, Json, entroq
+from tests.support.seeded.world import use_real_time
 
 PROTO: Final = grpc.protos("raftq_cluster/dialects/entroq/api.proto")
 SERVICE: Final = PROTO.DESCRIPTOR.services_by_name["EntroQ"]
@@ -35,6 +36,7 @@ def message(name: str) -> Any:
 @asynccontextmanager
 async def connected(node: Node, **options: Any) -> AsyncIterator[grpc.aio.Channel]:
     """Connect to a node."""
+    use_real_time()  # gRPC has its own threads
     host, port = node.server.address
     # Give the channel its own connection. By default, all channels of a process share their connections.
     options = {"grpc.use_local_subchannel_pool": 1, **options}

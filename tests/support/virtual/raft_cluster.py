@@ -7,6 +7,7 @@ await cluster.end("n1"); await cluster.start("n1")
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
@@ -34,23 +35,15 @@ from raftq_cluster.core.queries import Digest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.inline_runner import InlineRunner
 from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, SPILL_LARGE, run_soon
-from tests.support.virtual.steady_clock import steady_loop
+from tests.support.waiting import WAIT_S, until
 
 SECRET = b"the secret of this cluster"
-WAIT_S = 90.0  # generous, because a busy machine is several times slower than an idle one
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until the condition holds, because the sockets are real."""
-    async with asyncio.timeout(WAIT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 class RaftCluster:
     """Raft nodes by id, with small limits that cause early snapshots and log compaction.
 
-    ``clock``, if given, supplies the timestamps of log entries in ms. Election timers always use a ``SteadyClock``.
+    ``clock``, if given, supplies the timestamps of log entries in ms.
     """
 
     def __init__(
@@ -74,7 +67,6 @@ class RaftCluster:
         self.wall_offset_ms: dict[str, int] = {}  # per-node skew of the wall clock
         self._clock = clock
         self._spill = spill
-        self._steady = steady_loop()
         self._bounds = CompactionLimits(
             min_bytes_between=snapshot_bytes,
             entries_kept=entries_kept,
@@ -114,7 +106,7 @@ class RaftCluster:
                 random=random,
                 in_thread=run_soon,
                 clock=self._log_clock(node_id),
-                monotonic=self._steady.monotonic,
+                monotonic=time.monotonic,
                 cpu_time=lambda: 0.0,  # so that a slow machine causes no snapshot
                 network=PeerNetwork(
                     (host, int(port)),
@@ -141,8 +133,8 @@ class RaftCluster:
         clock = self._clock
         if clock is None:
             return LogClock(
-                lambda: self._steady.wall_ns() + self.wall_offset_ms.get(node_id, 0) * NS_PER_MS,
-                self._steady.monotonic_ns,
+                lambda: time.time_ns() + self.wall_offset_ms.get(node_id, 0) * NS_PER_MS,
+                time.monotonic_ns,
             )
         return LogClock(lambda: clock() * NS_PER_MS, lambda: clock() * NS_PER_MS)
 

@@ -79,6 +79,7 @@ async def test_deliveries_close_releases_held_tasks(client, cluster):
 
 
 @pytest.mark.parametrize("is_acknowledged", [False, True])
+@pytest.mark.real_time
 async def test_deliveries_renew_task_while_loop_is_blocked(
     client, cluster, caplog, is_acknowledged
 ):

@@ -102,6 +102,7 @@ async def test_worker_does_not_start_with_new_ambiguous_expression():
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_worker_declares_stored_expression_again_and_warns_once_it_is_deleted(caplog):
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)

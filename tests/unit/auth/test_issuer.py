@@ -23,6 +23,8 @@ from raftq_cluster.auth.issuer import (
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal
 
+pytestmark = pytest.mark.real_time
+
 ENTRY = IssuerEntry(URL, "raftq")
 UNSAFE = ["http://login.example.org/keys", "ftp://localhost/keys", "file://localhost/keys"]
 

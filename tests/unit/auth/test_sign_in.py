@@ -87,6 +87,7 @@ async def test_sign_in_succeeds_during_flood_without_token(tmp_path: Path) -> No
     assert answer.document()["name"] == "ada@example.org"
 
 
+@pytest.mark.real_time
 async def test_sign_in_queue_is_bounded_for_each_address() -> None:
     release = threading.Event()
 

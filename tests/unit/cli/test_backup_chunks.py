@@ -5,8 +5,9 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, until
+from tests.support.client.workers import WAIT_TIMEOUT_S
 from tests.support.thread_shortage import no_new_threads
+from tests.support.waiting import until
 
 from raftq import Unavailable
 from raftq.cli.backup import read_chunks_async
@@ -22,6 +23,7 @@ async def test_read_chunks_async_is_unavailable_only_while_no_thread_can_start(t
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_cancelling_read_of_stalled_stdin_does_not_block_event_loop(monkeypatch):
     began, released, ended = threading.Event(), threading.Event(), threading.Event()
 

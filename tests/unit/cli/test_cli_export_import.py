@@ -200,6 +200,7 @@ def test_import_abandon_rejects_other_flags(flag):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_export_does_not_fail_over_after_partial_header(
     monkeypatch,
 ):

@@ -41,6 +41,7 @@ async def run(*words: str):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_export_and_import_refuse_a_reported_address_of_another_cluster(tmp_path) -> None:
     file = str(tmp_path / "file")
     async with node("remote") as remote, node("local") as local:
@@ -55,6 +56,7 @@ async def test_export_and_import_refuse_a_reported_address_of_another_cluster(tm
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_export_sends_no_token_to_a_reported_address_of_another_program(tmp_path) -> None:
     requests = []
 

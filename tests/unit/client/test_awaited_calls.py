@@ -24,7 +24,7 @@ from raftq.client.sync_client import Bridge, bridge_of
 from raftq.testing.clock import settle
 from raftq.transport import text
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.real_time]
 
 
 @pytest_asyncio.fixture

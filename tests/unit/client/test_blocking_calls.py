@@ -29,6 +29,8 @@ from raftq.transport.blocking_connection import MAX_BODY_BYTES, BlockingConnecti
 from raftq.transport.urls import parse_urls
 from raftq.wire.text import Reply
 
+pytestmark = pytest.mark.real_time
+
 TIMEOUT_S = 30.0
 
 

@@ -29,6 +29,7 @@ def test_dev_blames_data_dir_not_flag_for_taken_peer_port(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_wait_until_ready_skips_other_output(tmp_path):
     (tmp_path / "noisy.py").write_text(
         "import signal\nprint('hello\\nraftq ready ', flush=True)\nsignal.pause()\n"
@@ -84,6 +85,7 @@ def test_dev_accepts_existing_data_of_ten_nodes(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_wait_until_ready_reports_the_cause_of_a_timeout(tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "START_TIMEOUT_S", 0)
     (tmp_path / "mute.py").write_text("import signal\nsignal.pause()\n")

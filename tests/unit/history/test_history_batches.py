@@ -5,8 +5,8 @@ import sqlite3
 import sys
 
 import pytest
+from tests.support.seeded.loop import VirtualLoop
 from tests.unit.history.replicas import Log, Replica
-from tests.workflows.simulation import VirtualLoop
 
 from raftq_cluster.history import keeper, store
 from raftq_cluster.service.service import Service
@@ -14,18 +14,18 @@ from raftq_cluster.service.service import Service
 TICK_S = keeper.WRITE_INTERVAL_S / 4
 
 
-async def intervals_until_write(loop: VirtualLoop, busy_for: int) -> int:
+async def intervals_until_write(busy_for: int) -> int:
     """End large tasks for ``busy_for`` intervals."""
     log = Log()
     node = Replica(log)
     await node.history.write()
     await node.history.start()
-    await loop.advance(TICK_S)
+    await asyncio.sleep(TICK_S)
     intervals = 0
     while not await node.database.read(store.last_expiry()):
         intervals += 1
         await log.end("x" * (keeper.BUSY_BYTES if intervals <= busy_for else 1))
-        await loop.advance(keeper.WRITE_INTERVAL_S)
+        await asyncio.sleep(keeper.WRITE_INTERVAL_S)
     await node.history.stop()
     return intervals
 
@@ -34,9 +34,8 @@ async def intervals_until_write(loop: VirtualLoop, busy_for: int) -> int:
     ("busy_for", "expected"), [(0, 1), (2, 3), (sys.maxsize, keeper.MAX_INTERVALS)]
 )
 def test_history_postpones_a_write_only_while_it_is_busy(busy_for: int, expected: int) -> None:
-    loop = VirtualLoop()
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:
-        assert runner.run(intervals_until_write(loop, busy_for)) == expected
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(intervals_until_write(busy_for)) == expected
 
 
 @pytest.mark.parametrize("is_stuck", [False, True])
@@ -50,16 +49,15 @@ def test_flush_history_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> N
             await node.history._writing.acquire()
         listener = Service(log, history=node.history).shared.feed  # which a snapshot calls
         flushing = asyncio.create_task(listener.flush_history())
-        await loop.advance(TICK_S)
+        await asyncio.sleep(TICK_S)
         assert flushing.done() == bool(await node.database.read(store.last_expiry())) != is_stuck
-        await loop.advance(keeper.FLUSH_S)
+        await asyncio.sleep(keeper.FLUSH_S)
         assert flushing.result() is None
         if is_stuck:
             node.history._writing.release()
         await node.history.stop()
 
-    loop = VirtualLoop()
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(run())
 
 

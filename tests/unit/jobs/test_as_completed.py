@@ -105,6 +105,7 @@ def test_as_completed_follows_key_to_replacement() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_as_completed_takes_workflows_and_several_apps_with_async_for() -> None:
     other = App("/billing")
 
@@ -218,6 +219,7 @@ def test_as_completed_continues_through_outage(monkeypatch, clock: SkippingClock
 
 @pytest.mark.usefixtures("_cluster")
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_as_completed_loses_no_job_if_poll_is_cancelled(monkeypatch) -> None:
     job = await approve.aenqueue(1)
     await job.afinish(result=True)

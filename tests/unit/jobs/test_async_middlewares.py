@@ -12,6 +12,7 @@ from raftq.testing import InMemoryApp
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_async_middleware_wraps_async_jobs() -> None:
     other, seen = App("/waits"), list[str]()
 

@@ -45,6 +45,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemoryApp]:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_batch_does_not_capture_enqueue_from_task_outliving_it(jobs: InMemoryApp) -> None:
     is_over = asyncio.Event()
 
@@ -167,6 +168,7 @@ def test_batch_raises_partial_enqueue_and_can_enqueue_remaining(
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_aenqueue_remaining_completes_partial_batch(jobs: InMemoryApp) -> None:
     app.client.configure(note.queue, max_tasks=10)
 

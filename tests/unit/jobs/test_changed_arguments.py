@@ -1,10 +1,13 @@
 """A rolling deploy: old and new workers serve the same queue, and the arguments of a function have changed."""
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 from raftq import App, Snooze, current_job
 from raftq.testing import MemoryQueue
+
+pytestmark = pytest.mark.real_time
 
 HOUR_MS = 3_600_000
 

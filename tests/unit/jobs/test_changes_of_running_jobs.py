@@ -4,14 +4,15 @@ import asyncio
 import threading
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import InvalidRequest, JobFailed
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.definition import app_state
 
-pytestmark = pytest.mark.usefixtures("waiting_threads")
+pytestmark = [pytest.mark.usefixtures("waiting_threads"), pytest.mark.real_time]
 
 
 class Index:

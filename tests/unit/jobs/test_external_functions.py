@@ -23,6 +23,7 @@ async def test_worker_refuses_app_without_functions(app, client):
         app.worker(client=client)
 
 
+@pytest.mark.real_time
 async def test_enqueue_refuses_job_as_argument_of_external_job(app):
     @app.job(keep="1h")
     def draft() -> str: ...

@@ -9,13 +9,15 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from tests.support.client.workers import until
+from tests.support.waiting import until
 from tests.unit.jobs.memory_worker import working_on
 
 from raftq import App, Job, JobFailed, JobNotFound, Reject, Unavailable, current_job
 from raftq.jobs.functions import prepare
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.worker.worker import control_of
+
+pytestmark = pytest.mark.real_time
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)

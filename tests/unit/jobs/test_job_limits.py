@@ -13,6 +13,8 @@ from raftq.jobs.deploys.deploy_sync import write_settings
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings
 
+pytestmark = pytest.mark.real_time
+
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)
 working = partial(working_on, queue, clock)

@@ -22,7 +22,7 @@ from tests.support.client.job_model import (
     JobModel,
     ModelJob,
 )
-from tests.support.client.workers import until
+from tests.support.waiting import until
 
 from raftq import (
     App,
@@ -266,6 +266,7 @@ async def search() -> set[tuple[str, str]]:
 
 @pytest.mark.slow
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_jobs_follow_every_cell_of_the_table() -> None:
     assert await search() == set(TABLE)
 

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
+from tests.support.waiting import until
 
 import raftq
 
-pytestmark = pytest.mark.usefixtures("waiting_threads")
+pytestmark = [pytest.mark.usefixtures("waiting_threads"), pytest.mark.real_time]
 
 
 class Place:

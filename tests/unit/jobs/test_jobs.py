@@ -16,6 +16,8 @@ from raftq import App, AsyncClient, Job, JobFailed, JobNotFound, Reject, Snooze,
 from raftq.jobs.worker_setup import worker_of
 from raftq.testing import ManualClock, MemoryQueue
 
+pytestmark = pytest.mark.real_time
+
 
 @dataclass
 class Order:

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, crash, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, crash, serving
+from tests.support.waiting import until
 
 from raftq import (
     App,
@@ -117,6 +118,7 @@ def test_late_call_leaves_job_alone_that_has_raised(
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("waiting_threads")
 @pytest.mark.parametrize("end", ["cancellation", "timeout", "lost lease", "shutdown", "crash"])
+@pytest.mark.real_time
 async def test_late_call_is_refused_in_thread_of_interrupted_job(app, client, other, clock, end):
     started, interrupted, checked = threading.Event(), threading.Event(), Future()
 
@@ -229,6 +231,7 @@ def test_emit_in_callback_scheduled_before_step_returns_is_stored() -> None:
     ids=["then", "modify_on_success", "emit"],
 )
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_call_that_overlaps_end_of_function_raises(
     app, client, clock, monkeypatch, call, owner, paused
 ):

@@ -6,7 +6,8 @@ import weakref
 from collections.abc import Iterator
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 from raftq import App, CurrentJob, Reject, Task, current_job
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
@@ -53,6 +54,7 @@ def nothing_collects(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ["raises", "rejects", "takes too long", "raises in async def"],
 )
 @pytest.mark.slow
+@pytest.mark.real_time
 async def test_failed_run_frees_locals_immediately(how: str) -> None:
     app = App("/shop", queue.client())
 

@@ -7,13 +7,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 from raftq import App, Snooze, current_job
 from raftq.jobs.current import MAX_PROGRESS_BYTES
 from raftq.jobs.job_state import PROGRESS
 from raftq.testing import ManualClock, MemoryQueue
 from raftq_cluster.core.handlers.guards.growth import CHANGE_BYTES_FREE
+
+pytestmark = pytest.mark.real_time
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)

@@ -6,7 +6,7 @@ from tests.support.client.workers import serving
 import raftq
 from raftq_cluster.service.limits import Limits
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow, pytest.mark.real_time]
 
 
 @pytest.mark.parametrize(("attempts", "is_batch"), [(1, False), (2, False), (2, True)])

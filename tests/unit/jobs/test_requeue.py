@@ -35,6 +35,7 @@ def empty() -> Iterator[None]:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("how", ["the client", "a change, as over HTTP"])
+@pytest.mark.real_time
 async def test_requeue_runs_job_dead_lettered_by_node(how: str) -> None:
     job = await total.options(expires="10m").aenqueue([1, 2])
     async with queue.async_client() as client:

@@ -9,11 +9,16 @@ from contextlib import suppress
 
 import anyio.to_thread
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
+from tests.support.waiting import until
 
 from raftq.testing.clock import settle
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("waiting_threads")]
+pytestmark = [
+    pytest.mark.asyncio,
+    pytest.mark.usefixtures("waiting_threads"),
+    pytest.mark.real_time,
+]
 
 
 class Card:

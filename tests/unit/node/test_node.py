@@ -30,6 +30,8 @@ from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.freeze_guard import FreezeGuard
 from raftq_cluster.service.queue_gc import Collector
 
+pytestmark = pytest.mark.real_time
+
 ANY = Address("127.0.0.1", 0)
 
 

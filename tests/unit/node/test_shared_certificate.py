@@ -14,7 +14,7 @@ from raftq.cli.certificates import CertificateAuthority
 from raftq_cluster.config.settings import Address, Settings
 from raftq_cluster.node import Node, NodeInfo
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow, pytest.mark.real_time]
 
 ANY = Address("127.0.0.1", 0)
 

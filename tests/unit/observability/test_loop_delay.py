@@ -32,6 +32,7 @@ async def measured(held_s: float) -> list[float]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 async def test_loop_delay_measures_blocked_loop_and_logs_after_startup(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def test_notify_tolerates_missing_manager(tmp_path):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_keep_alive_pings_watchdog_until_cancelled(listening):
     manager, path = listening
     service = ServiceManager({"NOTIFY_SOCKET": path, "WATCHDOG_USEC": "2000"})

@@ -154,6 +154,7 @@ def test_protobuf_read_counts_items_before_converting_them(message: str, data: b
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_thread_scheduler_holds_cancelled_call_until_its_thread_ends() -> None:
     scheduler, release = ThreadScheduler(), threading.Event()
     greedy = [

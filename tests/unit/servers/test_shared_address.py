@@ -77,6 +77,7 @@ async def balancer(*backends: tuple[Any, Any]) -> AsyncIterator[int]:
 
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("scheme", ["raftq", "http"])
+@pytest.mark.real_time
 async def test_client_leaves_a_node_that_cannot_serve(scheme: str, is_async: bool) -> None:
     async with (
         node(scheme) as (first, _, first_server),

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import pytest
-from tests.workflows.simulation import VirtualLoop
+from tests.support.seeded.loop import VirtualLoop
 
 from raftq_cluster.backends.member_changes import MemberChange, TransferLeadership
 from raftq_cluster.backends.status import Load, MemberStatus, Status

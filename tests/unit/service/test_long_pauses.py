@@ -23,11 +23,11 @@ from tests.support.in_process.node import (
     running,
     stored_in,
     text_server,
-    until,
 )
 from tests.support.in_process.pauses import PAUSE_MS, guarded
 from tests.support.in_process.shard_pair import do, ids_in, joined_backends
 from tests.support.state_machine.task_table import claim, modify
+from tests.support.waiting import until
 
 from raftq import testing
 from raftq_cluster.backends import uploads

@@ -4,8 +4,8 @@ import asyncio
 import socket
 
 import pytest
-from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import joined_shards, put
+from tests.support.waiting import until
 
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection

@@ -7,9 +7,10 @@ connected to the shard of the other task, which a search by id finds first.
 import pytest
 import pytest_asyncio
 from msgspec.json import encode
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
 from tests.support.in_process.services import ask, token
 from tests.support.in_process.shard_pair import client_of, joined_shards
+from tests.support.waiting import until
 
 import raftq
 

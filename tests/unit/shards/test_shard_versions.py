@@ -3,10 +3,10 @@
 from typing import NamedTuple
 
 import pytest
-from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import do, joined_shards, moved
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
+from tests.support.waiting import until
 
 from raftq.wire.diagnosis import Problem
 from raftq.wire.formats import encode

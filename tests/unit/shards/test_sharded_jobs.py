@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
 from tests.support.in_process.shard_pair import client_of, joined_shards
+from tests.support.waiting import until
 
 import raftq
 from raftq_cluster.servers.text.server import TextServer
@@ -32,6 +33,7 @@ async def test_follow_up_in_other_shard_dead_letters_its_job_without_a_retry():
 
 
 @pytest.mark.parametrize("paths", [("/shop", "/mail"), ("/shop", "/mail", "/sms")])
+@pytest.mark.real_time
 async def test_batch_for_several_shards_raises_and_enqueues_nothing(paths):
     def enqueue(client: raftq.Client) -> None:
         with raftq.App("/shop", client).batch():

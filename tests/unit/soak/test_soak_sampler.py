@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.chaos.timeline import MEMORY, MIB
 from tests.soak import resources
 from tests.soak.events import Event, Events, LoadEnded, Started
-from tests.workflows.simulation import VirtualLoop
+from tests.support.seeded.loop import VirtualLoop
 
 HOUR_S = 3_600
 TRIM_S = 60.15  # a node's timer runs late, so its trims drift past the samples

@@ -11,7 +11,7 @@ from runpy import run_path
 from signal import Signals
 
 import pytest
-from tests.support.client.workers import until
+from tests.support.waiting import until
 
 from raftq import Task, Worker
 from raftq.supervisor import command_line, posix_signals

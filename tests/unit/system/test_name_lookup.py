@@ -13,7 +13,7 @@ from tests.support.thread_shortage import no_new_threads
 from raftq.system import name_lookup
 from raftq.system.name_lookup import NameLookupError, SlowLookupError, look_up
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.real_time]
 
 
 async def address_of(host: str) -> str:

@@ -82,6 +82,7 @@ def test_result_survives_outage_and_reports_last_error(raftq_jobs, monkeypatch):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_aadvance_works_in_event_loop():
     before = app.client
     with InMemoryApp(app) as jobs:

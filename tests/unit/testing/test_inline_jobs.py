@@ -14,6 +14,8 @@ from raftq.jobs.definition import app_state
 from raftq.transport.clock import SystemClock
 from raftq.worker.execution import WorkTimeoutError
 
+pytestmark = pytest.mark.real_time
+
 app = App("/shop", "raftq://127.0.0.1:1", timeout=0)  # no node is there
 ran: list[object] = []
 

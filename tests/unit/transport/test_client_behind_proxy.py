@@ -7,8 +7,9 @@ import aiohttp
 import pytest
 import pytest_asyncio
 from aiohttp import web
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
 from tests.support.in_process import http_node
+from tests.support.waiting import until
 
 import raftq
 from raftq import AsyncClient, Insert, Worker

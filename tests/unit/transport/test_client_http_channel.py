@@ -264,6 +264,7 @@ async def test_http_channel_sends_large_body_unchanged():
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_http_channel_resolves_name_for_each_connection(monkeypatch):
     look_up, names = socket.getaddrinfo, list[str]()
 

@@ -48,6 +48,7 @@ def url_of(scheme: str, ports: dict[str, int], names: int = 1) -> str:
 
 
 @pytest.mark.parametrize(("scheme", "kind"), [("raftq", TextChannel), ("http", HttpChannel)])
+@pytest.mark.real_time
 async def test_channel_connects_with_the_lookup_of_an_earlier_attempt(ports, scheme, kind):
     channel = kind(*parse_urls(url_of(scheme, ports)))
     with slow_resolver() as resolver:
@@ -61,6 +62,7 @@ async def test_channel_connects_with_the_lookup_of_an_earlier_attempt(ports, sch
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "names"), [("raftq", 3), ("http", 1)])
+@pytest.mark.real_time
 async def test_client_names_the_lookup_when_its_timeout_ends(ports, scheme, names):
     url = url_of(scheme, ports, names)
     with slow_resolver():
@@ -134,6 +136,7 @@ async def run_command(*arguments: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "names"), [("raftq", 3), ("http", 1)])
+@pytest.mark.real_time
 async def test_command_waits_for_a_slow_lookup(ports, monkeypatch, scheme, names):
     monkeypatch.setattr(invocation, "UNREACHABLE_S", 0.0)
     with slow_resolver(LOOKUP_S):
@@ -148,6 +151,7 @@ async def test_command_with_a_short_timeout_waits_for_the_second_name_server(por
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 async def test_export_waits_for_a_slow_lookup(ports):
     addresses, chunks = parse_urls(url_of("http", ports)), list[bytes]()
     with slow_resolver(LOOKUP_S):

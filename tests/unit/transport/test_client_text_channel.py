@@ -362,6 +362,7 @@ async def test_text_channel_enforces_connect_timeout():
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_text_channel_falls_back_to_other_address_of_name(
     node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

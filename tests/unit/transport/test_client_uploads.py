@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.workflows.simulation import VirtualLoop
+from tests.support.seeded.loop import VirtualLoop
 
 import raftq
 from raftq.client.sync_client import bridge_of
@@ -65,7 +65,7 @@ class Network:
         if url.host == "dead":
             raise ConnectionResetError
         async with asyncio.timeout(options["timeout"].total):
-            await self.loop.advance(self.delay_s(url.host, is_ping=url.path == "/livez"))
+            await asyncio.sleep(self.delay_s(url.host, is_ping=url.path == "/livez"))
         yield Mock(
             status=200,
             content_type="application/json",
@@ -152,7 +152,7 @@ def test_text_channel_closes_the_connection_of_a_cancelled_large_request(network
         async with raftq.AsyncClient("raftq://slow:1") as client:
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(client.put("q", "x" * LARGE_BYTES), 7)
-            await network.loop.advance(1)
+            await asyncio.sleep(1)
 
     network.run(cancel())
     assert network.closed_at == [pytest.approx(7)]

@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from tests.support.client.workers import Held, crash, serving, until
+from tests.support.client.workers import Held, crash, serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import AsyncClient, Task, Worker
@@ -110,6 +111,7 @@ async def test_worker_finishes_jobs_behind_the_oldest_that_crashes_it(
 
 
 @pytest.mark.parametrize("poison_steps", [1, 3])
+@pytest.mark.real_time
 async def test_worker_fails_only_the_steps_that_crash_it(queue, client, clock, poison_steps):
     has_crashed = asyncio.Event()
 
@@ -223,6 +225,7 @@ async def test_worker_claims_again_when_waiting_suspect_is_lost(client, other, c
         assert gates.running == {"before", "after"}
 
 
+@pytest.mark.real_time
 async def test_cancelled_job_stops_waiting_to_run_alone(queue, client, other, clock):
     held = Held()
     with queue.client() as enqueuer:

@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 from raftq import Task, Worker
 from raftq.worker.loop_calls import run_in_worker_loop
@@ -12,6 +13,7 @@ from raftq.worker.worker import control_of
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("waiting_threads")]
 
 
+@pytest.mark.real_time
 async def test_run_in_worker_loop_cancels_coroutine_before_timeout_is_committed(client, clock):
     events: list[str] = []
 

@@ -1,7 +1,8 @@
 """``raftq work --max-idle``: what a worker counts as idle time."""
 
 import pytest
-from tests.support.client.workers import Held, serving, until
+from tests.support.client.workers import Held, serving
+from tests.support.waiting import until
 
 from raftq import AsyncClient, ConnectionLost, Worker
 from raftq.worker.worker import control_of

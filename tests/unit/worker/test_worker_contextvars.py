@@ -9,11 +9,14 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import App
 from raftq.testing import ManualClock, MemoryQueue
+
+pytestmark = pytest.mark.real_time
 
 user: ContextVar[str] = ContextVar("user", default="nobody")
 

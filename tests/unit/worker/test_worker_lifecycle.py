@@ -5,7 +5,8 @@ import contextlib
 import threading
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, Held, lose_claim_in_outage, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, Held, lose_claim_in_outage, serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import Context, FatalWorkerError, Insert, MisuseError, Task, Worker
@@ -177,6 +178,7 @@ async def test_drain_timeout_releases_tasks_without_using_attempt(
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_drain_timeout_signals_stuck_thread_and_releases_task(
     client, other, clock, monkeypatch
 ):
@@ -202,6 +204,7 @@ async def test_drain_timeout_signals_stuck_thread_and_releases_task(
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_stop_now_does_not_wait_for_thread_of_lost_task(client, other, clock, monkeypatch):
     monkeypatch.setattr("raftq.testing.clock.THREADS_S", 0.0)  # it waits for this test
     monkeypatch.setattr(execution, "CANCEL_S", 0.0)
@@ -360,6 +363,7 @@ def test_run_releases_task_and_returns_despite_uncancellable_handler(monkeypatch
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_worker_continues_after_token_rotation(client, other, queue, clock):
     worked: list[Task] = []
     worker = Worker(client, "q", handler=worked.append)

@@ -5,8 +5,9 @@ import logging
 from typing import Any
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
 from tests.support.in_process import text_node
+from tests.support.waiting import until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
 from raftq.model.tasks import Modified
@@ -47,6 +48,7 @@ async def test_prefetch_claims_with_commit_and_starts_task_after_it(
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_prefetched_job_does_not_start_if_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

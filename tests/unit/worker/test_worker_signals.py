@@ -6,7 +6,8 @@ import os
 import signal
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, until
+from tests.support.client.workers import WAIT_TIMEOUT_S
+from tests.support.waiting import until
 
 from raftq import Insert, Task, Worker
 from raftq.testing import MemoryQueue

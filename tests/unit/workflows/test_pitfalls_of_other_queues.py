@@ -6,10 +6,11 @@ from datetime import UTC, datetime
 from unittest.mock import patch
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
 from tests.support.in_process.services import ask, started
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import RaftNode
+from tests.support.waiting import until
 
 import raftq
 from raftq.testing import InMemoryApp
@@ -230,6 +231,7 @@ def test_each_schedule_of_one_function_fires(app, jobs, log):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_worker_is_idle_behind_head_of_group_in_backoff(app, jobs, log):
     # TanStack offline-transactions 1.0.53: a second item turns the first one's backoff into a busy loop.
     @app.job(order="strict", backoff="1h")

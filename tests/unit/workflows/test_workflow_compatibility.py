@@ -297,6 +297,7 @@ def test_patch_of_failed_release_is_void_once_old_code_has_continued(app, jobs, 
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_hour_of_incompatible_code_begins_again_after_progress(app, jobs):
     async def long_step() -> None:
         jobs.queue.clock.jump(20_000)

@@ -77,6 +77,7 @@ def test_job_of_the_same_name_leaves_workflow_to_other_workers(app, jobs, log, s
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_cancel_after_shutdown_prevents_the_next_step(app, jobs, log):
     async def stop_worker() -> None:
         worker.stop()
@@ -97,6 +98,7 @@ async def test_cancel_after_shutdown_prevents_the_next_step(app, jobs, log):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_patch_can_be_retired_while_a_shutdown_postpones_its_step(app, jobs, log):
     async def stop_worker() -> None:
         worker.stop()

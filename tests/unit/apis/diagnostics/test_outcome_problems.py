@@ -311,6 +311,7 @@ class Shop:
 
 
 @pytest.mark.parametrize("row", ROWS.values(), ids=list(ROWS))
+@pytest.mark.real_time
 async def test_problems_report_standstills_and_spare_intended_waits(row: Row) -> None:
     shop, kinds = Shop(row), dict[int, list[str]]()
     async with shop.running():

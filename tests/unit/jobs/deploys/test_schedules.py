@@ -68,6 +68,7 @@ async def test_schedule_fires_once_regardless_of_worker_count() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_job_with_key_schedule_does_not_collide_with_schedule() -> None:
     hourly = Hourly()
     report: Any = hourly.app().functions["/shop/report"]
@@ -107,6 +108,7 @@ def test_next_times_fires_once_per_day_across_dst() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_schedule_without_overlap_skips_run_while_previous_is_active() -> None:
     hourly = Hourly()
     app = hourly.app(Schedule("1h", overlap=False), external=True)  # nobody finishes its jobs
@@ -131,6 +133,7 @@ async def test_schedule_skips_late_run_with_expires() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_orphaned_schedule_is_deleted_after_a_week() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily"))
@@ -145,6 +148,7 @@ async def test_orphaned_schedule_is_deleted_after_a_week() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_paused_schedule_stays_paused_when_end_is_extended() -> None:
     hourly = Hourly()
     now = datetime.fromtimestamp(hourly.clock.time_ms() / 1_000, UTC)
@@ -161,6 +165,7 @@ async def test_paused_schedule_stays_paused_when_end_is_extended() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_declared_schedule_is_never_deleted() -> None:
     hourly = Hourly()
     for _ in range(10):
@@ -171,6 +176,7 @@ async def test_declared_schedule_is_never_deleted() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_paused_schedule_outlasts_its_code() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily"))
@@ -183,6 +189,7 @@ async def test_paused_schedule_outlasts_its_code() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_schedule_runs_while_a_long_job_takes_the_only_slot() -> None:
     hourly, is_over = Hourly(), asyncio.Event()
     app = hourly.app(external=True)

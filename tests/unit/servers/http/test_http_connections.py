@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import uvloop
 from tests.support.in_process.http_node import Peer, request, serving
-from tests.support.in_process.node import ANSWER_S, until
+from tests.support.in_process.node import ANSWER_S
+from tests.support.waiting import until
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.observability.metrics import Metrics

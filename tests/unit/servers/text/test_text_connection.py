@@ -7,9 +7,10 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
-from tests.support.in_process.node import ManualClock, until
+from tests.support.in_process.node import ManualClock
 from tests.support.in_process.text_node import HeldBackend
 from tests.support.in_process.text_transport import FakeTransport
+from tests.support.waiting import until
 
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import decode

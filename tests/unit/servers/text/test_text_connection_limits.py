@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.auth.tokens import Tokens, all_but
-from tests.support.in_process.node import until
 from tests.support.in_process.text_node import HeldBackend, serving
+from tests.support.waiting import until
 
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer
@@ -150,6 +150,7 @@ async def test_unread_replies_block_only_connections_of_their_token(
         await until(lambda: unread.used == 0)
 
 
+@pytest.mark.real_time  # CPU time stands still on virtual time
 async def test_slow_batches_of_one_token_start_sequentially(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import uvloop
-from tests.support.in_process.node import ANSWER_S, until
+from tests.support.in_process.node import ANSWER_S
 from tests.support.in_process.text_node import Node, serving
+from tests.support.waiting import until
 
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.servers.text.connection import Connection

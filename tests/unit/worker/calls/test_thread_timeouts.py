@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving
+from tests.support.waiting import until
 
 from raftq import Context, Insert, Modification, Snooze, Task, Worker
 from raftq.testing import ManualClock
@@ -15,7 +16,7 @@ from raftq.worker import execution
 from raftq.worker.execution import STUCK_S
 from raftq.worker.worker import control_of
 
-pytestmark = pytest.mark.usefixtures("waiting_threads")
+pytestmark = [pytest.mark.usefixtures("waiting_threads"), pytest.mark.real_time]
 
 
 class Blocking:

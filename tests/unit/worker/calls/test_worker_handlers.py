@@ -23,6 +23,8 @@ from raftq.worker.calls.handlers import channel_of, wrap_handler
 from raftq.worker.calls.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.calls.threads import DaemonThreads, wait_for_threads
 
+pytestmark = pytest.mark.real_time
+
 TASK = Task(id="t", version=1, queue="q", at=0)
 
 

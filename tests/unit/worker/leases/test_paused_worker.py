@@ -4,7 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.client.workers import Held, serving, until
+from tests.support.client.workers import Held, serving
+from tests.support.waiting import until
 
 from raftq import Insert, Task, Worker
 from raftq.testing import ManualClock
@@ -46,6 +47,7 @@ async def test_worker_starts_only_tasks_of_old_claim_that_it_still_holds(
     assert sorted(task.id for task in held.started + taken) == ["kept", "taken"]
 
 
+@pytest.mark.real_time
 async def test_worker_calls_batch_of_old_claim_once_without_its_lost_and_cancelled_jobs(
     app, client, other, clock, monkeypatch
 ):

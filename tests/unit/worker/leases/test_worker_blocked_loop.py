@@ -9,7 +9,8 @@ from itertools import chain, repeat
 from unittest.mock import DEFAULT, Mock
 
 import pytest
-from tests.support.client.workers import WAIT_TIMEOUT_S, until
+from tests.support.client.workers import WAIT_TIMEOUT_S
+from tests.support.waiting import until
 
 from raftq import App, AsyncClient, Insert, Task, Unavailable, Worker
 from raftq.testing import ManualClock, MemoryQueue

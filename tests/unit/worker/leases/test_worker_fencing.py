@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 from msgspec.structs import replace
-from tests.support.client.workers import Held, serving, until
+from tests.support.client.workers import Held, serving
+from tests.support.waiting import until
 
 from raftq import DependencyError, Insert, Modification, PermissionDenied, Target, Worker
 from raftq.worker.leases.leases import LeaseKeeper

@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.client.workers import Held, serving, until
+from tests.support.client.workers import Held, serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import AsyncClient, Insert, Modification, Worker

@@ -4,7 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.client.workers import serving, until
+from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import Context, Task, Worker

@@ -6,7 +6,8 @@ from functools import wraps
 
 import pytest
 from tests.support.client.workers import crash, serving
-from tests.workflows.simulation import VirtualLoop, _Clock
+from tests.support.seeded.loop import VirtualLoop
+from tests.workflows.simulation import _Clock
 
 import raftq
 from raftq.testing.memory import MemoryQueue, node_of
@@ -18,10 +19,6 @@ from raftq_cluster.apis.verbs import VERBS
 LARGE_BYTES = 5_000
 LARGE = "x" * LARGE_BYTES
 UPLOAD_S = 50  # a lease has 30 s
-
-
-def advance(seconds):
-    return asyncio.get_running_loop().advance(seconds)
 
 
 class SlowNode:
@@ -40,7 +37,7 @@ class SlowNode:
     async def send(self, verb, body, timeout_s):
         if len(body) > LARGE_BYTES:
             self.uploads += 1
-            await advance(UPLOAD_S)
+            await asyncio.sleep(UPLOAD_S)
             assert timeout_s > UPLOAD_S
         document = decode(body, with_raw_values(VERBS[verb].request))
         index, reply = await node_of(self.queue).call(verb, document)
@@ -48,7 +45,7 @@ class SlowNode:
 
     async def run(self, number):
         self.runs[number] += 1
-        await advance(number)  # so that the commits are not merged
+        await asyncio.sleep(number)  # so that the commits are not merged
         return LARGE
 
     def enqueue(self, function, count):
@@ -90,7 +87,7 @@ def workflow(node):
         return await node.run(number)
 
     async def pause() -> None:
-        await advance(1)
+        await asyncio.sleep(1)
 
     @node.app.workflow
     async def render(flow: raftq.AsyncFlow, number: int) -> str:
@@ -109,7 +106,7 @@ async def test_worker_keeps_leases_during_large_commits(define, uploads):
     node.enqueue(define(node), 4)
     worker = node.app.worker(client=node.slow, concurrency=8)
     async with serving(worker):
-        await advance((uploads + 1) * UPLOAD_S)
+        await asyncio.sleep((uploads + 1) * UPLOAD_S)
     assert (worker.stats.claimed, worker.stats.done, node.runs.total()) == (4, 4, 4)
     assert node.uploads == uploads
 
@@ -118,17 +115,17 @@ async def test_worker_keeps_leases_during_large_commits(define, uploads):
 async def test_worker_keeps_lease_during_large_write_and_then_shortens_it():
     async def handle(_task, context):
         context.change_value(LARGE)
-        await advance(2 * UPLOAD_S)
+        await asyncio.sleep(2 * UPLOAD_S)
         return raftq.Modification(inserts=[raftq.Insert("/out", LARGE)])
 
     node = SlowNode()
     await node.client.put("/in")
     worker = raftq.Worker(node.slow, "/in", handler=handle, concurrency=2)
     async with serving(worker):
-        await advance(UPLOAD_S + 20)
+        await asyncio.sleep(UPLOAD_S + 20)
         (task,) = await node.client.tasks("/in")
         assert (task.value, task.at - task.modified) == (LARGE, 30_000)
-        await advance(2 * UPLOAD_S)
+        await asyncio.sleep(2 * UPLOAD_S)
     assert (worker.stats.claimed, worker.stats.done, node.uploads) == (1, 1, 2)
 
 
@@ -138,7 +135,7 @@ async def test_worker_extends_only_the_lease_of_the_commit_in_flight():
     node.enqueue(render := job(node), 3)
     worker = node.app.worker(client=node.slow, concurrency=3)
     async with serving(worker):
-        await advance(UPLOAD_S - 1)
+        await asyncio.sleep(UPLOAD_S - 1)
         tasks = await node.client.tasks(render.queue)
         crash(worker)
     assert sorted((it.at - it.modified) // 1_000 for it in tasks) == [30, 30, 150]
@@ -150,9 +147,9 @@ async def test_worker_commits_no_result_of_a_job_that_was_cancelled_in_line():
     _, second = node.enqueue(render := job(node), 2)
     worker = node.app.worker(client=node.slow, concurrency=2)
     async with serving(worker):
-        await advance(10)
+        await asyncio.sleep(10)
         assert second.cancel()
-        await advance(2 * UPLOAD_S)
+        await asyncio.sleep(2 * UPLOAD_S)
     assert (worker.stats.done, worker.stats.lost) == (1, 1)
     assert await node.client.tasks(render.queue) == []
 
@@ -163,10 +160,10 @@ async def test_stopped_worker_renews_no_lease_of_a_commit_in_line():
     node.enqueue(job(node), 3)
     worker = node.app.worker(client=node.slow, concurrency=3)
     running = asyncio.create_task(worker.serve())
-    await advance(10)
+    await asyncio.sleep(10)
     worker.stop_now()
-    await advance(20)
+    await asyncio.sleep(20)
     await running
     renewed = worker.stats.renewed
-    await advance(3 * UPLOAD_S)
+    await asyncio.sleep(3 * UPLOAD_S)
     assert worker.stats.renewed == renewed

@@ -5,7 +5,8 @@ import contextlib
 from itertools import repeat
 
 import pytest
-from tests.support.client.workers import Held, serving, until
+from tests.support.client.workers import Held, serving
+from tests.support.waiting import until
 
 import raftq
 from raftq import (
@@ -180,6 +181,7 @@ async def test_worker_never_dead_letters_repeatedly_postponed_task(client, other
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_worker_never_dead_letters_repeatedly_released_task(client, other):
     task = await other.put("q", id="t")
     for _ in range(20):
@@ -281,6 +283,7 @@ async def test_commit_releases_task_moved_by_handler(client, other):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_on_dependency_may_be_synchronous_and_raise(client, other):
     def on_dependency(_task, _error):
         raise RetryError("the shelf is empty", delay="5ms")

@@ -454,6 +454,7 @@ def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_handle_has_async_methods(app, jobs):
     @app.workflow
     async def order(flow) -> int:

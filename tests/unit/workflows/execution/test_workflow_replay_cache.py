@@ -61,6 +61,7 @@ def short(app, log):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_worker_does_not_replay_a_short_workflow(app, short, log):
     with MemoryQueue().client() as app.client:
         async with serving(app.worker()):
@@ -69,6 +70,7 @@ async def test_worker_does_not_replay_a_short_workflow(app, short, log):
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_supervisor_watches_the_finally_block_of_an_evicted_body(app, log):
     @app.workflow
     async def order(flow) -> None:

@@ -362,6 +362,7 @@ def test_replies_leave_the_reserve_of_a_full_journal_to_the_undos(app, jobs, log
 
 
 @pytest.mark.asyncio
+@pytest.mark.real_time
 async def test_aupdate_runs_steps_in_loop_of_async_test(app):
     add, loop = raftq.Signal("add", int, reply=bool), asyncio.get_running_loop()
 

@@ -16,6 +16,8 @@ from raftq_cluster.backends.raft.storage.errors import StorageFailedError, Stora
 from raftq_cluster.backends.raft.storage.runners import Job, ThreadRunner
 from raftq_cluster.backends.raft.storage.store import DurableLog, Store
 
+pytestmark = pytest.mark.real_time
+
 
 class Node:
     """A log whose syncs run when the test says so."""

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.auth.peer_certificates import Authority
 from tests.support.virtual.peer_nodes import SECRET, TrustAll
-from tests.support.virtual.raft_cluster import until
+from tests.support.waiting import until
 
 from raftq_cluster.backends.raft.transport import outbound
 from raftq_cluster.backends.raft.transport.api import PeerRequestError

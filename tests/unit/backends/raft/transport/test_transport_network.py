@@ -13,7 +13,7 @@ from tests.support.reference_cycles import no_cyclic_garbage
 from tests.support.slow_resolver import slow_resolver
 from tests.support.thread_shortage import no_new_threads
 from tests.support.virtual.peer_nodes import SECRET, Node, Owner
-from tests.support.virtual.raft_cluster import until
+from tests.support.waiting import until
 
 from free_ports import free_ports
 from raftq_cluster.backends.api import skipped_release
@@ -38,6 +38,7 @@ async def pair(nodes, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.real_time
 async def test_network_falls_back_to_other_address_of_name(nodes, monkeypatch):
     one, other = await nodes("n1"), await nodes("n2")
     loop = asyncio.get_running_loop()
@@ -61,6 +62,7 @@ def name_of(node: Node) -> str:
     return node.network.address.replace("127.0.0.1", f"{node.id}.test")
 
 
+@pytest.mark.real_time
 async def test_network_connects_after_a_slow_lookup(nodes, caplog):
     one, other = await nodes("n1", insecure=True), await nodes("n2")
     with slow_resolver() as resolver:
@@ -70,6 +72,7 @@ async def test_network_connects_after_a_slow_lookup(nodes, caplog):
         await until(lambda: one.network.is_up("n2"))
 
 
+@pytest.mark.real_time
 async def test_network_connects_after_a_shortage_of_threads(nodes, caplog):
     one, other = await nodes("n1", insecure=True), await nodes("n2")
     with slow_resolver() as resolver:
@@ -92,6 +95,7 @@ async def test_network_connects_after_an_unexpected_error_of_one_attempt(nodes, 
     await until(lambda: one.network.is_up("n2"))
 
 
+@pytest.mark.real_time
 async def test_ask_uses_one_slow_lookup_for_consecutive_requests(nodes):
     one, other = await nodes("n1", insecure=True), await nodes("n2")
     with slow_resolver() as resolver:

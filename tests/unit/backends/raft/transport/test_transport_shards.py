@@ -64,6 +64,7 @@ async def test_connect_to_shard_fails_in_both_directions_if_a_release_is_skipped
             await one.network.connect_to_shard(other.network.address, Echo())
 
 
+@pytest.mark.real_time
 async def test_connect_to_shard_succeeds_after_a_slow_lookup(nodes):
     one, other = await nodes("n1", insecure=True), await nodes("n2")
     for node in (one, other):

@@ -9,10 +9,11 @@ import pytest
 import pytest_asyncio
 from tests.support.state_machine.task_logs import append
 from tests.support.virtual.disk import Loss, VirtualDisk
-from tests.support.virtual.raft_cluster import RaftCluster, until
+from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import put, take
 from tests.support.virtual.snapshot_pair import Follower
+from tests.support.waiting import until
 from tests.unit.backends.raft.snapshots.purging import purged
 from tests.unit.backends.raft.values.disk_node import running, settle, snapshot
 

@@ -10,10 +10,11 @@ from zlib import crc32
 
 import pytest
 from tests.support.virtual.disk import Loss, VirtualDisk
-from tests.support.virtual.raft_cluster import RaftCluster, until
+from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put
 from tests.support.virtual.snapshot_pair import MEMBERS, SEGMENT_BYTES, Follower, machine_with
+from tests.support.waiting import until
 
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots import outgoing

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 from tests.support.state_machine.task_table import header
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.raft_cluster import until
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put, take
+from tests.support.waiting import until
 from tests.unit.backends.raft.values.disk_node import (
     IDS,
     VALUE_BYTES,
