@@ -88,7 +88,8 @@ def _is_in(tier: str, item: pytest.Item) -> bool:
     """A search with Hypothesis counts as slow, even without the mark."""
     is_search = is_hypothesis_test(getattr(item, "obj", None))
     is_slow = is_search or item.get_closest_marker("slow") is not None
-    return tiers.is_in(tier, item.nodeid, is_slow=is_slow)
+    is_proof = item.get_closest_marker("proof") is not None
+    return tiers.is_in(tier, item.nodeid, is_slow=is_slow, is_proof=is_proof)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -3,10 +3,18 @@
 The variable ``RAFTQ_TEST_TIER`` selects ``quick`` or ``rest``; without it, every test runs. One function decides both
 tiers, so each test is in exactly one of them. ``scripts/check`` sets it to ``check``, which selects the fast tests of
 both tiers that need only Python.
+
+Folders and marks decide. ``proof`` adds a slow test to the quick tier, because it proves the product as a whole.
+``needs_tools`` leaves a file to the rest, because it needs the dependency group "test", or a program such as openssl.
+These two marks are found in a file's text, because the quick tier cannot import every file.
 """
 
+import re
+from functools import cache
+from pathlib import Path
 from typing import Final
 
+ROOT: Final = Path(__file__).resolve().parents[1]
 # The quick tier has the fast tests in these folders: the unit tests of the queue itself, and the conformance suites.
 QUICK_FOLDERS: Final = (
     "tests/unit/backends/",
@@ -29,36 +37,20 @@ QUICK_FOLDERS: Final = (
     "tests/conformance/workflows/",
 )
 CHECK_FOLDERS: Final = ("tests/unit/", *QUICK_FOLDERS)
-# Neither has the tests that need the packages of the dependency group "test", or programs such as openssl.
-EXCLUDED: Final = (
-    "tests/unit/adapters/",
-    "tests/unit/cli/test_cli_schema_of_values.py",
-    "tests/unit/config/test_passwords_in_settings.py",
-    "tests/unit/backends/raft/transport/test_transport_authentication.py",
-    "tests/unit/backends/raft/transport/test_transport_network.py",
-    "tests/unit/backends/raft/transport/test_transport_shards.py",
-    "tests/conformance/http/test_http_fuzz.py",
-    "tests/conformance/http/test_http_openapi.py",
-    "tests/conformance/jobs/test_action_table.py",
-)
+EXCLUDED_FOLDER: Final = "tests/unit/adapters/"  # which needs the frameworks
 # A test with one of these in its id runs on PostgreSQL, or through another shard.
 EXCLUDED_WORDS: Final = ("postgres", "elsewhere")
-# The slow tests of the quick tier, which prove the product as a whole.
-PROOFS: Final = (
-    "tests/swarm/test_frozen_formats.py::test_golden_logs_yield_the_same_outcomes_and_states",
-    "tests/simulation/test_seeds.py::test_simulate_finds_no_violation",
-    "tests/workflows/test_random_workflows.py::test_random_workflow_equals_plain_asyncio_and_undoes_its_steps",
-    "tests/integration/cluster/test_cluster_jobs.py::test_fan_in_completes_once_across_leader_kills",
-)
+_MARK: Final = re.compile(r"pytest\.mark\.(proof|needs_tools)\b")
 
 
-def is_in(tier: str, test_id: str, *, is_slow: bool) -> bool:
+def is_in(tier: str, test_id: str, *, is_slow: bool, is_proof: bool = False) -> bool:
     """Return whether a test, such as ``tests/unit/test_a.py::test_b[case]``, is in a tier."""
     if tier == "rest":
-        return not is_in("quick", test_id, is_slow=is_slow)
-    if tier == "quick" and test_id.partition("[")[0] in PROOFS:
+        return not is_in("quick", test_id, is_slow=is_slow, is_proof=is_proof)
+    if tier == "quick" and is_proof:
         return True
-    is_excluded = test_id.startswith(EXCLUDED) or any(word in test_id for word in EXCLUDED_WORDS)
+    excluded = (EXCLUDED_FOLDER, *files_by_mark()["needs_tools"])
+    is_excluded = test_id.startswith(excluded) or any(word in test_id for word in EXCLUDED_WORDS)
     folders = QUICK_FOLDERS if tier == "quick" else CHECK_FOLDERS
     return test_id.startswith(folders) and not (is_slow or is_excluded)
 
@@ -67,5 +59,15 @@ def must_collect(tier: str, path: str) -> bool:
     """Return whether a tier may have tests in a file, or in a folder whose path ends with a slash."""
     if tier == "rest":
         return True
-    targets = (*QUICK_FOLDERS, *PROOFS) if tier == "quick" else CHECK_FOLDERS
+    targets = (*QUICK_FOLDERS, *files_by_mark()["proof"]) if tier == "quick" else CHECK_FOLDERS
     return any(each.startswith(path) for each in targets) or is_in(tier, path, is_slow=False)
+
+
+@cache
+def files_by_mark() -> dict[str, list[str]]:
+    """Return the test files that have the mark ``proof``, and those that have ``needs_tools``."""
+    files: dict[str, list[str]] = {"proof": [], "needs_tools": []}
+    for path in ROOT.glob("tests/**/test_*.py"):
+        for mark in set(_MARK.findall(path.read_text("utf-8"))):
+            files[mark].append(path.relative_to(ROOT).as_posix())
+    return files

@@ -35,6 +35,7 @@ print(simulate(Options({seed}, 3, {seconds})).trace_hash)
 # The reduced test run skips three-node clusters, because test_simulated_mutants.py already simulates them.
 @pytest.mark.parametrize("nodes", bounded([5], [3, 5]))
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.proof
 def test_simulate_finds_no_violation(seed: int, nodes: int) -> None:
     result = simulate(Options(seed, nodes, SECONDS))
     assert result.violations == [], result.options.command()

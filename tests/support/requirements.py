@@ -11,7 +11,7 @@ TIER: Final = os.environ.get("RAFTQ_TEST_TIER", "")  # see tests/tiers.py
 def refuse_in_quick_tier(what: str) -> None:
     """Fail a test of the quick tier that needs more than Python, even on a machine that has ``what``."""
     assert TIER not in {"quick", "check"}, (
-        f"this test needs {what}: mark it as slow, or exclude it in tests/tiers.py"
+        f"this test needs {what}: mark it as slow, or its file as needs_tools"
     )
 
 

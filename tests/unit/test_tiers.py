@@ -10,17 +10,23 @@ from tests import tiers
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("proof", tiers.PROOFS)
-def test_proof_exists_and_is_collected(proof: str) -> None:
-    path, _, name = proof.partition("::")
-    assert f"def {name}(" in (ROOT / path).read_text()
-    assert tiers.must_collect("quick", path)
-    assert all(tiers.must_collect("quick", f"{it}/") for it in PurePosixPath(path).parents[:-1])
-    assert tiers.is_in("quick", f"{proof}[3]", is_slow=True)
+def test_quick_tier_collects_a_proof_of_each_promise() -> None:
+    paths = tiers.files_by_mark()["proof"]
+    folders = {f"{folder}/" for path in paths for folder in PurePosixPath(path).parents[:-1]}
+    assert {
+        f"tests/{name}/" for name in ("integration", "simulation", "swarm", "workflows")
+    } <= folders
+    assert all(tiers.must_collect("quick", path) for path in (*paths, *folders))
+
+
+def test_is_in_puts_a_proof_only_into_the_quick_tier() -> None:
+    test_id = "tests/swarm/test_a.py::test_b[3]"
+    assert tiers.is_in("quick", test_id, is_slow=True, is_proof=True)
+    assert not tiers.is_in("rest", test_id, is_slow=True, is_proof=True)
 
 
 def test_listed_paths_exist() -> None:
-    paths = (*tiers.CHECK_FOLDERS, *tiers.EXCLUDED)
+    paths = (*tiers.CHECK_FOLDERS, tiers.EXCLUDED_FOLDER)
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
@@ -40,6 +46,7 @@ def test_is_in_selects_only_files_that_are_collected(tier: str) -> None:
         ("tests/unit/core/test_a.py", True, {"rest"}),
         ("tests/unit/workflows/test_a.py", False, {"rest", "check"}),
         ("tests/unit/adapters/test_a.py", False, {"rest"}),
+        ("tests/conformance/http/test_http_openapi.py", False, {"rest"}),
         ("tests/conformance/workflows/test_a.py", False, {"quick", "check"}),
     ],
 )

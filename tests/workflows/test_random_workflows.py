@@ -38,6 +38,7 @@ def _quiet(caplog):
 
 
 @pytest.mark.parametrize("seed", [*range(30), 100_875, 122_513, 701_244])
+@pytest.mark.proof
 def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
     properties.check_uninterrupted(seed)
 

@@ -259,6 +259,7 @@ S = {"namespace": "/ns", "key": "k", "version": 0}
         (2, {"deletes": [{"id": "x"}], "depends": [{"id": "x"}]}, 400),
     ],
 )  # fmt: skip
+@pytest.mark.memory_only
 async def test_modify_rejects_parts_unsupported_by_protocol(
     protocol: int, parts: dict[str, object], status: int
 ) -> None:

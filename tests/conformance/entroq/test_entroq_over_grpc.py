@@ -32,6 +32,8 @@ from raftq_cluster.dialects.entroq import protobuf
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
+pytestmark = pytest.mark.memory_only
+
 NOT_OVER_GRPC = {
     "test_blocked_claim_ends_with_caller_and_takes_nothing",  # it cuts an HTTP connection
     "test_30_claim_drains_small_queues_first_with_five_workers",  # it takes seconds

@@ -14,7 +14,7 @@ from tests.support.waiting import until
 
 from raftq_cluster.dialects.entroq.routes import ROUTES
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.memory_only]
 
 P2 = ("entroq-protocol", "2")
 STREAM = ("Content-Type", "application/connect+json")

@@ -10,7 +10,7 @@ from tests.support.in_process.http_node import JSON, Answer, Peer, serving
 from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import entroq
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.memory_only]
 STREAM = ("Content-Type", "application/connect+json")
 LARGE = 2**63 + 1
 

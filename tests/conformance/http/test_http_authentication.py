@@ -91,6 +91,7 @@ async def test_token_is_ignored_without_authentication() -> None:
         assert await other.ask(b"1 auth rq_x\n", 9) == b"1 authed\n"
 
 
+@pytest.mark.memory_only
 async def test_removed_token_loses_permissions_and_waits(tmp_path: Path, store: str) -> None:
     tokens = Tokens(tmp_path, caller=["all:*"], other=["all:*"])
     async with http_node.serving(tokens=tokens.store) as node, node.peer() as peer:
@@ -121,6 +122,7 @@ async def test_removed_token_loses_open_text_connection(tmp_path: Path) -> None:
         assert (await peer.line()).startswith(b"3 error unauthenticated")
 
 
+@pytest.mark.memory_only
 async def test_changed_permissions_apply_to_waits_and_open_connections(
     tmp_path: Path, store: str
 ) -> None:

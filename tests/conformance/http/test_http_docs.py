@@ -4,7 +4,7 @@ import pytest
 from tests.support.in_process.http_node import serving
 from tests.support.in_process.node import START_MS
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.every_store]
 
 
 async def test_modify_combines_docs_and_tasks() -> None:

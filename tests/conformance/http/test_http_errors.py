@@ -10,6 +10,8 @@ from tests.support.in_process.http_node import JSON, Header, request, serving
 
 from raftq.wire.codes import CODES
 
+pytestmark = pytest.mark.memory_only
+
 
 class Bad(NamedTuple):
     """A request with one defect, and its expected error."""
@@ -378,6 +380,7 @@ async def test_unsupported_media_type_response_names_json() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="metrics are those of the shard that is asked")
 async def test_internal_error_is_500_logged_once_without_details(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -8,7 +8,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, Peer, serving
 from tests.support.in_process.node import START_MS
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.every_store]
 WHY = "/v1/failure?queue=/mail&error=Refused"
 
 

@@ -32,7 +32,12 @@ from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import KEY_HEADER
 from raftq_cluster.service.schedules.runs import is_function
 
-pytestmark = pytest.mark.weekly
+pytestmark = [
+    pytest.mark.weekly,
+    pytest.mark.memory_only,
+    *bounded([pytest.mark.one_shard], []),
+    pytest.mark.needs_tools,
+]
 
 # What is too large has a status of its own; a key that was used before may name another request.
 REFUSED = ["400", "404", "405", "409", "413", "415"]

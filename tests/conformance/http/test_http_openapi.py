@@ -18,6 +18,8 @@ from raftq_cluster.servers.http.examples import EXAMPLES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
 from raftq_cluster.servers.http.routes import ROUTES
 
+pytestmark = [pytest.mark.memory_only, pytest.mark.needs_tools]
+
 
 def document() -> Any:
     return msgspec.json.decode(openapi_text())

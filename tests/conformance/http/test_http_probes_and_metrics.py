@@ -20,6 +20,7 @@ async def test_probes_report_serving_node_live_and_ready() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="a node is ready if its own shard is")
 async def test_probes_report_non_serving_node_live_but_not_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -53,6 +54,7 @@ async def test_metrics_count_requests_by_route_and_status() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="metrics are those of the shard that is asked")
 async def test_metrics_show_large_queue_among_many_small(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -64,6 +66,8 @@ async def test_metrics_show_large_queue_among_many_small(
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="metrics are those of the shard that is asked")
+@pytest.mark.memory_only
 async def test_metrics_show_node_usage() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         inserts = [{"queue": "/a", "value": 10}, {"queue": "/a"}, {"queue": "/b", "delay_ms": 9}]
@@ -129,6 +133,7 @@ async def test_metrics_are_served_without_database(
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="metrics are those of the shard that is asked")
 async def test_metrics_omit_a_state_that_is_not_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving() as node, node.peer() as peer:
         assert "raftq_tasks 0.0" in await scrape(peer)

@@ -227,6 +227,7 @@ async def test_cluster_describes_this_node() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_verify_compares_states() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", "/v1/cluster/verify", document={})
@@ -246,6 +247,7 @@ async def test_forget_frees_key_for_other_request() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_modify_dry_run_predicts_and_writes_nothing() -> None:
     document = {"inserts": [{"queue": "/a", "id": "t"}], "dry_run": True}
     async with serving() as node, node.peer() as peer:
@@ -271,6 +273,8 @@ async def test_value_keeps_every_digit_of_large_number() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="each shard has its own log index")
+@pytest.mark.memory_only
 async def test_every_response_names_node_and_log_index() -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a"})

@@ -16,6 +16,8 @@ from tests.support.protocols.sqs_peer import FORM, ask, form_of
 
 from raftq_cluster.dialects.sqs.actions import ACTIONS
 
+pytestmark = [pytest.mark.memory_only, pytest.mark.one_shard]
+
 REFERENCE, UNDATED = "botocore 1.45.8", "LocalStack, undated"
 OK, INVALID, MISSING = "200", "400 InvalidParameterValue", "400 MissingParameter"
 NAME, VALUE = "400 InvalidAttributeName", "400 InvalidAttributeValue"

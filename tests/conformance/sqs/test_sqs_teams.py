@@ -5,7 +5,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import serving
 from tests.support.protocols.sqs_peer import ask, credential
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.memory_only, pytest.mark.one_shard]
 
 GRANTS = {"admin": ["all:*"], "blog": ["all:/sqs/blog-*"], "shop": ["all:/sqs/shop-*"]}
 ADMIN, BLOG, SHOP = (credential(secret_of(name)) for name in GRANTS)

@@ -21,7 +21,7 @@ from raftq_cluster.dialects.sqs import calls, catalog, definitions
 from raftq_cluster.dialects.sqs.actions import ACTIONS
 from raftq_cluster.service.service import STOPPING
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.memory_only, pytest.mark.one_shard]
 
 QUEUE = {"QueueUrl": "http://h/000000000000/jobs"}
 SEND = QUEUE | {"MessageBody": "x"}

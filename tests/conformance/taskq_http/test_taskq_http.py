@@ -201,6 +201,7 @@ async def test_queue_name_is_percent_decoded() -> None:
     ],
 )
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_unknown_method_or_path_is_plain_text_404(method: str, path: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask(method, path)

@@ -18,6 +18,7 @@ EXCHANGES = re.findall(r"^```\n(C> .*?)^```$", DOCUMENT + FOR_TASKQ, flags=re.MU
 
 
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_documented_exchange_matches_node() -> None:
     numbers = count(1)
     async with serving(ids=lambda: f"task{next(numbers)}") as node:

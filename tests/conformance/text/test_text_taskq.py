@@ -10,6 +10,8 @@ import uvloop
 from tests.support.in_process.text_node import Peer, serving
 from tests.support.protocols.text_exchanges import steps
 
+pytestmark = pytest.mark.every_store
+
 VECTORS = (Path(__file__).parents[2] / "vectors" / "text" / "taskq.txt").read_text("utf-8")
 EXCHANGES = re.split(r"^== ", VECTORS, flags=re.MULTILINE)[1:]
 LEASE_MS = 60_000  # of a queue that has no setting

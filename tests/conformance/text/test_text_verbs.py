@@ -101,6 +101,8 @@ async def test_call_configure_keeps_settings_that_it_leaves_out() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.one_shard(reason="each shard has its own log index")
+@pytest.mark.memory_only
 async def test_call_supports_every_query() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
@@ -155,6 +157,7 @@ async def test_call_error_is_problem_document() -> None:
     ],
 )
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_call_rejects_invalid_document_with_code_and_field(
     verb: str, document: object, code: str, field: str
 ) -> None:
@@ -206,6 +209,7 @@ async def test_request_with_non_utf8_name_is_rejected() -> None:
     ],
 )
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_invalid_line_gets_one_line_error(line: bytes, what: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(line + b"2 ping\n")
@@ -313,6 +317,7 @@ async def test_task_watches_do_not_block_pipeline() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_call_claim_with_wait_times_out_empty() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
@@ -333,6 +338,7 @@ async def test_long_poll_over_waiter_limit_is_rejected() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.memory_only
 async def test_call_with_idempotency_key_replays_response() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)

@@ -71,6 +71,7 @@ class Shop:
 
 
 @pytest.mark.asyncio
+@pytest.mark.proof
 async def test_fan_in_completes_once_across_leader_kills(cluster: ClusterProcess) -> None:
     shop = Shop(cluster.text_url())
     async with shop.app.batch():

@@ -9,6 +9,8 @@ from jsonschema import Draft202012Validator
 from tests.support.apps.written import CASES, Written, written
 from tests.support.client.raftq_command import invoke
 
+pytestmark = pytest.mark.needs_tools
+
 
 @pytest.fixture(scope="module")
 def schema() -> Any:

@@ -20,6 +20,8 @@ from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.config import StartError
 from raftq_cluster.process.cli import raftqd
 
+pytestmark = pytest.mark.needs_tools
+
 PASSWORD = "s3cret"
 MALFORMED = [
     "s3cret",

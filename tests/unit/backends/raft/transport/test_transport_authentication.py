@@ -20,6 +20,8 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
 )
 
+pytestmark = pytest.mark.needs_tools
+
 WAIT_S = 30.0
 OTHER_SECRET = b"the secret of other nodes"
 

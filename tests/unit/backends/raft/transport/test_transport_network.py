@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.transport.inbound import InboundConnection
 from raftq_cluster.backends.raft.transport.network import MAX_PENDING_HANDSHAKES, PeerNetwork
 from raftq_cluster.config import StartError
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.needs_tools]
 WAIT_S = 30.0
 
 

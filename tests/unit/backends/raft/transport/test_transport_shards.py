@@ -9,7 +9,7 @@ from tests.support.virtual.peer_nodes import Node
 
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.needs_tools]
 
 SECRET = b"of the shards"
 NOBODY = frozenset().__contains__  # is banned
