@@ -298,6 +298,7 @@ async def reuses_id_of_finished_job(client: AsyncClient, old: Task, insert: Inse
     "mutant", [ends_failed_job_first, restarts_job_in_backoff, reuses_id_of_finished_job]
 )
 @pytest.mark.weekly
+@pytest.mark.real_time
 async def test_model_catches_mutant(
     mutant: Callable[[AsyncClient, Task, Insert], Awaitable[Insert]],
     monkeypatch: pytest.MonkeyPatch,

@@ -145,6 +145,7 @@ async def test_command_waits_for_a_slow_lookup(ports, monkeypatch, scheme, names
 
 @pytest.mark.weekly
 @pytest.mark.parametrize("command", ["cluster", "check"])
+@pytest.mark.real_time
 async def test_command_with_a_short_timeout_waits_for_the_second_name_server(ports, command):
     with slow_resolver(5.0):
         await run_command(command, "--url", url_of("raftq", ports, 3))
