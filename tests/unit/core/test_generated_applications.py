@@ -16,6 +16,7 @@ SEEDS = bounded(range(18, 47), range(150))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.adds_no_coverage
 def test_claim_keeps_sequential_groups_in_order_and_lets_no_group_starve(seed):
     application = generate(seed)
     reports = Simulator(application).run()

@@ -15,6 +15,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.indexes import timers
 
+pytestmark = pytest.mark.adds_no_coverage
+
 FEW_IDS = tuple(f"t{number}" for number in range(8))
 MANY_IDS = tuple(f"t{number}" for number in range(300))
 

@@ -11,6 +11,8 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.docs import SET_BYTES
 
+pytestmark = pytest.mark.adds_no_coverage
+
 
 def check(machine: Machine) -> None:
     """Compare what the store counts with what is in it."""

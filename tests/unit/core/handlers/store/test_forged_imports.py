@@ -20,6 +20,8 @@ from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import DOC_SET, QUEUE, READY, WAITING
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
 
+pytestmark = pytest.mark.adds_no_coverage
+
 Q: Any = (QUEUE, "/a", 1, False)
 IDS = tuple(f"t{number}" for number in range(10))
 STRANGE = (

@@ -33,6 +33,7 @@ def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.adds_no_coverage
 def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -> None:
     monkeypatch.setattr("raftq_cluster.backends.status.UNCOUNTED_BYTES", 0)
     built = filled(kind, TASKS)
