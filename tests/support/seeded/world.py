@@ -6,6 +6,7 @@
 
 import os
 import random
+import socket
 import subprocess
 import sys
 import threading
@@ -91,6 +92,7 @@ def install() -> None:
     _watch_threads()
     _watch_processes()
     _watch_handlers()
+    _watch_connections()
 
 
 def _replace(module: ModuleType, name: str, function: Callable[..., Any]) -> None:
@@ -166,6 +168,19 @@ def _watch_handlers() -> None:
         return start(*args, **options)
 
     DaemonThreads.start = watched_start  # type: ignore[method-assign]
+
+
+def _watch_connections() -> None:
+    """A server in the event loop cannot answer a call in a thread pool, which would quietly time out."""
+    connect = socket.socket.connect
+
+    @wraps(connect)
+    def watched_connect(client: socket.socket, address: Any) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            _report("connects to a server from a thread")
+        connect(client, address)
+
+    socket.socket.connect = watched_connect  # type: ignore[method-assign,assignment]
 
 
 def _watch_processes() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import secrets
+import socket
 import subprocess
 import sys
 import threading
@@ -70,6 +71,11 @@ def call_handler():
         runner.run(call())
 
 
+def connect_from_a_pool():
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        pool.submit(socket.create_connection, server.getsockname()).result().close()
+
+
 def start_thread_on_real_time():
     world.use_real_time()
     start_thread()
@@ -81,6 +87,7 @@ def start_thread_on_real_time():
         (start_thread, "starts the thread 'mine'"),
         (start_process, "starts a process"),
         (call_handler, "runs a synchronous handler in a thread"),
+        (connect_from_a_pool, "connects to a server from a thread"),
         (run_process, ""),
         (start_thread_on_real_time, ""),
     ],
