@@ -48,7 +48,7 @@ Nothing listens at the addresses of the other members: {others}.
 The new cluster can lack acknowledged writes:
 - Tasks that this node had not received yet are lost.
 - Tasks run again if this node had not received their completion.
-The other members stop for good when they reach the new cluster, even if they are still serving.
+The other members stop permanently when they reach the new cluster, even if they are still serving.
 If they can still start, stop here and start them: a majority loses nothing.
 If several nodes are left, use the one with the highest term; if terms are equal, the one with the highest entry.
 """

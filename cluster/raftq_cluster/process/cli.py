@@ -200,7 +200,7 @@ def force_new_cluster(
     history, and the old files move to a subdirectory of --data-dir. If the command is interrupted, repeat it.
     With NEW_DIR, the new cluster is written there instead, and --data-dir is left unchanged.
 
-    The other members of the old cluster stop for good when they reach the new one.
+    The other members of the old cluster stop permanently when they reach the new one.
     """
     from raftq_cluster.commands.force_new_cluster import force  # noqa: PLC0415 - only for this command
 

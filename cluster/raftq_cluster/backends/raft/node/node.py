@@ -2,7 +2,7 @@
 
 ``RaftNode`` builds the engine and the parts around it: checks, membership and snapshots. It passes events between
 them, and calls their ``tick`` methods once a second. ``files`` opens the data directory for it, and ``peers``,
-``capacity`` and ``quarantine`` connect the parts for one job each.
+``capacity`` and ``unusable_directory`` connect the parts for one job each.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ from raftq_cluster.backends.raft.node.capacity import Capacity, DiskUsers
 from raftq_cluster.backends.raft.node.environment import NodeEnvironment
 from raftq_cluster.backends.raft.node.files import NodeFiles, open_files
 from raftq_cluster.backends.raft.node.peers import Peers
-from raftq_cluster.backends.raft.node.quarantine import Quarantine
+from raftq_cluster.backends.raft.node.unusable_directory import UnusableDirectory
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor, max_lagging_entries
 from raftq_cluster.backends.raft.snapshots.outgoing import Sources
@@ -134,7 +134,7 @@ class RaftNode:
         )
 
         self._set_up_engine(files, env)
-        self._quarantine = Quarantine(files, self.engine, env.network)
+        self._unusable_directory = UnusableDirectory(files, self.engine, env.network)
         self._set_up_values(files, env)
         self._set_up_checks(files, env)
         self.peers = Peers(self.identity, self.engine, self.rpc, self.statuses, env)
@@ -244,7 +244,7 @@ class RaftNode:
         me = self.identity.node_id
         engine = self.engine
         applier = self.applier
-        on_diverged = self._quarantine.on_diverged
+        on_diverged = self._unusable_directory.on_diverged
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, on_diverged)
         self.digests = DigestCheck(me, engine, applier, self.values, env.monotonic, on_diverged)
         self._tick_failure = LastingFailure("the periodic checks of this node fail")
@@ -334,7 +334,7 @@ class RaftNode:
         self.peers.admit_through(peer_handler)
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
         peer_handler.check_rollback = self._rollback_detector.check_rollback
-        peer_handler.mark_unusable = self._quarantine.on_out_of_date
+        peer_handler.mark_unusable = self._unusable_directory.on_out_of_date
         peer_handler.engine = self.engine
         self._compactor.is_replaying = True
         self.engine.start()
@@ -453,7 +453,7 @@ class RaftNode:
     def lost_commits(self, evidence: str) -> None:
         """Stop this node, because it has committed entries that the leader lacks. Blocks."""
         self.statuses.has_lost_commits = True
-        self._quarantine.on_lost_commits(evidence)
+        self._unusable_directory.on_lost_commits(evidence)
 
     def failed(self, reason: str) -> None:
         """Report a fatal error to ``on_fatal``. During the start, ``open`` raises ``StartError`` instead."""

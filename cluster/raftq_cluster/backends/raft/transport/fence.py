@@ -1,7 +1,7 @@
 """Stop the nodes of a cluster that a forced recovery has replaced. Pure.
 
 The id of a recovered cluster names the clusters that it replaces: "NEW.OLD", or "NEW.OLD.OLDER" after a second
-recovery. Each of its members can therefore recognize a node of a predecessor in the handshake, and reject it for good.
+recovery. Each of its members can therefore recognize a predecessor's node in the handshake, and reject it permanently.
 
 The fence acts only on contact. An old majority that reaches no member of the new cluster keeps serving, because it
 cannot tell that from the loss of a learner or a minority.

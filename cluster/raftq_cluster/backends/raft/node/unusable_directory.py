@@ -24,7 +24,7 @@ from raftq_cluster.backends.raft.transport.fence import fence_report
 _log: Final = logging.getLogger(__name__)
 
 
-class Quarantine:
+class UnusableDirectory:
     """Has one method for each reason why a data directory becomes unusable."""
 
     def __init__(self, files: NodeFiles, engine: Engine, network: Network) -> None:
