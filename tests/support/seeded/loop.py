@@ -1,14 +1,17 @@
 """An event loop whose clock moves a little with each turn, and jumps to the next timer when nothing is ready.
 
-Sockets stay real, because Linux delivers loopback data within ``send``. A call in a thread pool ends before the loop
-continues, so it takes no time. The clock waits for no other thread, and for no process.
+Sockets stay real, because Linux delivers loopback data within ``send``. The exception is a large transfer, for which TCP
+can wait on its own timers, so the clock stands still meanwhile. A call in a thread pool ends before the loop continues,
+so it takes no time. The clock waits for no other thread, and for no process.
 """
 
 import asyncio
+import fcntl
 import math
 import selectors
 from collections.abc import Callable
 from concurrent import futures
+from contextlib import suppress
 from random import Random
 from time import monotonic_ns as real_monotonic_ns
 from typing import Any, Final
@@ -20,6 +23,10 @@ STALL_CHANCE: Final = 0.01
 MAX_CALL_S: Final = (
     60.0  # in real time; a call in a thread pool that takes longer waits for the loop
 )
+# In real time: longer than a delayed acknowledgement or a first window probe. Data that stays unsent has no reader.
+TCP_WAIT_S: Final = 0.5
+_SIOCOUTQNSD: Final = 0x894B  # from linux/sockios.h: the bytes that a socket has not sent yet
+_NONE_UNSENT: Final = bytes(4)
 
 
 class VirtualClock:
@@ -60,6 +67,21 @@ class _Selector(selectors.DefaultSelector):
         self._clock = clock
         self._max_turns = max_turns
         self._turns = 0
+        self._stalled: set[tuple[int, bytes]] = set()
+
+    def _wait_for_tcp(self) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait in real time if a socket has unsent data, unless the same data has been waited for in vain."""
+        unsent = set()
+        for key in self.get_map().values():
+            with suppress(OSError):  # it is no TCP connection
+                if (size := fcntl.ioctl(key.fd, _SIOCOUTQNSD, _NONE_UNSENT)) != _NONE_UNSENT:
+                    unsent.add((key.fd, size))
+        if unsent <= self._stalled:
+            return []
+        events = super().select(TCP_WAIT_S)
+        if not events:
+            self._stalled = unsent
+        return events
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if not self._clock.is_virtual:
@@ -68,6 +90,8 @@ class _Selector(selectors.DefaultSelector):
         # After a failure, the cleanup gets as many turns again.
         assert self._turns % self._max_turns, "the event loop is busy without end"
         events = super().select(0)
+        if not events and timeout != 0:
+            events = self._wait_for_tcp()
         if events or timeout == 0:
             self._clock.pass_turn()
         else:

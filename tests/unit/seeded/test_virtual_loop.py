@@ -1,6 +1,8 @@
 """The loop never waits for a timer, and a seed decides when its turns run."""
 
 import asyncio
+import socket
+import sys
 import threading
 from functools import partial
 from random import Random
@@ -47,6 +49,28 @@ def test_virtual_loop_reads_a_socket_before_it_jumps():
         async with await asyncio.start_server(greet, "127.0.0.1") as server, asyncio.timeout(1e-3):
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
             greeting = await reader.read()
+            writer.close()
+            return greeting
+
+    assert run(listen()) == b"hello"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="TCP_CORK exists only on Linux")
+def test_virtual_loop_stands_still_while_tcp_holds_data_back():
+    async def greet(reader, writer):
+        # The kernel sends corked data after 200 ms of real time.
+        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+        writer.write(b"hello")
+        await reader.read()
+        writer.close()
+
+    async def listen():
+        async with await asyncio.start_server(greet, "127.0.0.1") as server, asyncio.timeout(1e-3):
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            greeting = await reader.readexactly(5)
+            writer.write_eof()
+            await reader.read()
             writer.close()
             return greeting
 

@@ -11,7 +11,7 @@ from tests.support.waiting import until
 
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer
-from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
+from raftq_cluster.servers.text.limits import COUNTED_BYTES, WRITE_HIGH_BYTES, Timeouts
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import slow_requests, tenants
 
@@ -129,7 +129,7 @@ async def test_unread_replies_block_only_connections_of_their_token(
     tmp_path: Path,
 ) -> None:
     tokens = Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
-    limits = Limits(max_sending_bytes=2**20)
+    limits = Limits(max_sending_bytes=WRITE_HIGH_BYTES)  # a connection that is paused exceeds it
     value = b"x" * 2**20
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         unread = node.service.quotas.unread
@@ -140,7 +140,11 @@ async def test_unread_replies_block_only_connections_of_their_token(
             await honest.send(b"%d enq q %d %b\n" % (rid, len(value), value))
             await honest.line()
         lazy.stop_reading()
-        await lazy.send(b"1 auth rq_greedy\n" + b"2 deq q\n" * 19)
+        await lazy.send(b"1 auth rq_greedy\n")
+        # One at a time, or all but the first would be refused, and the kernel could buffer that reply.
+        for _ in range(19):
+            await lazy.send(b"2 deq q\n")
+            await asyncio.sleep(0.1)
         await until(lambda: not unread.has_capacity("greedy"))
         await busy.send(b"1 auth rq_greedy\n2 ping\n")
         assert await honest.ask(b"7 ping\n", 7) == b"7 pong\n"
