@@ -1,8 +1,8 @@
 """An event loop whose clock moves a little with each turn, and jumps to the next timer when nothing is ready.
 
-Sockets stay real, because Linux delivers loopback data within ``send``. The exception is a large transfer, for which TCP
-can wait on its own timers, so the clock stands still meanwhile. A call in a thread pool ends before the loop continues,
-so it takes no time. The clock waits for no other thread, and for no process.
+Sockets stay real, because Linux delivers loopback data within ``send``. The exception is a large transfer, for which
+TCP can wait on its own timers, so the clock stands still meanwhile. A call in a thread pool ends before the loop
+continues, so it takes no time. The clock waits for no other thread, and for no process.
 """
 
 import asyncio
