@@ -26,21 +26,29 @@ class SubscribeRequest(Document):
 
     This needs ``read`` on the topic, and ``insert`` and ``change`` on the queue. Workers set ``in_code``, and remove
     such a subscription when the function's code no longer has it.
+
+    With ``held``, a new subscription begins as held; see ``unsubscribe``. An existing one stays as it is. Workers set
+    this while their code is not current yet.
     """
 
     topic: QueueName
     queue: QueueName
     in_code: bool = False
+    held: bool = False
 
 
 class UnsubscribeRequest(Document):
     """Stop copying the messages of ``topic`` to ``queue``. The copies that it already has are kept.
 
     This needs ``change`` on the queue, or ``delete`` on the topic.
+
+    Without ``drop_messages``, a subscription with ``in_code`` is first *held* for 70 minutes. Its messages wait in the
+    topic, and are copied if the queue subscribes again in that time. Only ``topics`` lists a held subscription.
     """
 
     topic: QueueName
     queue: QueueName
+    drop_messages: bool = False
 
 
 class SubscriptionReply(TopLevelReply, kw_only=True):
@@ -88,13 +96,14 @@ class Subscriber(Reply, kw_only=True):
     """A subscription in the list of topics.
 
     ``owed`` counts the messages that wait because the queue has refused its copy, among the first 1,000 that wait.
-    ``error`` is the reason, if it is known.
+    ``error`` is the reason, if it is known. A held subscription ends at ``held_until``, in ms since the epoch.
     """
 
     queue: str
     in_code: bool = False
     set_by: str = ""
     since: int = 0
+    held_until: int = 0
     owed: int = 0
     error: str = ""
 

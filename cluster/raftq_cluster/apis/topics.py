@@ -17,6 +17,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.consumer import LEASE_MS
 from raftq_cluster.service.topics.delivery import owed_by, refusal_in
+from raftq_cluster.service.topics.stored import Subscription
 
 # The header of a larger message may be on disk, and is not read. Its error still names one subscriber.
 _MAX_READ_BYTES: Final = 16_384
@@ -25,7 +26,7 @@ _MAX_READ_BYTES: Final = 16_384
 async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -> Result:
     path = paths.name_of(request.path)
     index, subscriptions = await readable_subscriptions(service)
-    by_topic = defaultdict[str, list[api.Subscription]](list)
+    by_topic = defaultdict[str, list[Subscription]](list)
     for subscription in subscriptions:
         by_topic[subscription.topic].append(subscription)
     selected = [
@@ -48,12 +49,13 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     return index, api.TopicsReply(topics=topics, more=more)
 
 
-def _subscriber_of(subscription: api.Subscription) -> api.Subscriber:
+def _subscriber_of(subscription: Subscription) -> api.Subscriber:
     return api.Subscriber(
         queue=subscription.queue,
         in_code=subscription.in_code,
         set_by=subscription.set_by,
         since=subscription.since,
+        held_until=subscription.held_until,
     )
 
 

@@ -73,6 +73,7 @@ TERMS_IN_READS: Final = Feature(3, is_message=True)
 PLAIN_WORKER_LISTS: Final = Feature(
     3, "Nodes send their lists of workers in a new form.", is_message=True
 )
+HELD_SUBSCRIPTIONS: Final = Feature(3, "Messages wait for a subscriber that a deploy has removed.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -86,4 +87,5 @@ FEATURES: Final[Sequence[Feature]] = (
     TOPICS,
     TERMS_IN_READS,
     PLAIN_WORKER_LISTS,
+    HELD_SUBSCRIPTIONS,
 )

@@ -28,14 +28,16 @@ def test_topics_shows_what_is_undelivered():
         TopicStatus(
             name=PAID, subscribers=[full], backlog=3, delayed=0, unrouted=100, more_unrouted=True
         ),
-        TopicStatus(name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a")]),
+        TopicStatus(
+            name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a", held_until=1)]
+        ),
     ]
     ran = invoke(
         RecordingClient(topics=TopicsReply(topics=topics, more=True)), "topics", "-o", "table"
     )
     assert [line.split()[1:] for line in ran.out.splitlines()[1:]] == [
         ["3", "0", "100+", "/mail/receipt"],
-        ["-", "-", "-", "/mail/a"],
+        ["-", "-", "-", "/mail/a", "(held)"],
     ]
     assert "wait for /mail/receipt: it is full" in ran.err
     assert f"raftq history {PAID} --text 'the topic has no subscriber'" in ran.err

@@ -407,7 +407,10 @@ TOPICS: Final = TableLayout(
         Column(
             "subscribers",
             "SUBSCRIBERS",
-            lambda topic, _: " ".join(subscriber.queue for subscriber in topic.subscribers),
+            lambda topic, _: " ".join(
+                subscriber.queue + " (held)" * bool(subscriber.held_until)
+                for subscriber in topic.subscribers
+            ),
             min_chars=24,
         ),
     ),

@@ -50,6 +50,7 @@ def command(ctx: click.Context, path: str | None, limit: int) -> None:
 
     BACKLOG counts the messages that are due, but not yet copied to every subscriber. NO SUBSCRIBER
     counts those in the job history that nobody has received. A topic that you may not read has no counts.
+    A subscriber is held if the current code lacks its on=. Its messages wait 70 minutes for a rollback.
     """
     if ctx.invoked_subcommand is not None:
         if path or ctx.get_parameter_source("limit") is not ParameterSource.DEFAULT:
@@ -101,8 +102,8 @@ def subscribe(invocation: Invocation, /, topic: str, queue: str) -> None:
 def unsubscribe(invocation: Invocation, /, topic: str, queue: str) -> None:
     """Stop copying the messages of TOPIC to QUEUE, which keeps the copies that it has.
 
-    A worker whose function still has on=TOPIC subscribes it again.
+    It gets none of the messages that still wait for it. A worker whose function has on=TOPIC subscribes it again.
     """
     with invocation.client() as client:
-        existed = client.subscriptions.delete(topic, queue)
+        existed = client.subscriptions.delete(topic, queue, drop_messages=True)
     invocation.say(f"{queue} {'is no longer' if existed else 'was not'} subscribed to {topic}")

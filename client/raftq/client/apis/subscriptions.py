@@ -25,12 +25,20 @@ class AsyncSubscriptionsApi:
         request = api.TopicsRequest(path=path, limit=limit)
         return await self._calls.reply("topics", request, api.TopicsReply)
 
-    async def add(self, topic: str, queue: str, *, in_code: bool = False) -> bool:
-        """Copy each later message of ``topic`` to ``queue``. Return whether the subscription is new."""
-        request = api.SubscribeRequest(topic=topic, queue=queue, in_code=in_code)
+    async def add(
+        self, topic: str, queue: str, *, in_code: bool = False, held: bool = False
+    ) -> bool:
+        """Copy each later message of ``topic`` to ``queue``. Return whether the subscription is new.
+
+        With ``held``, the messages for a new subscription only wait, as after :meth:`delete`.
+        """
+        request = api.SubscribeRequest(topic=topic, queue=queue, in_code=in_code, held=held)
         return (await self._calls.reply("subscribe", request, api.SubscriptionReply)).changed
 
-    async def delete(self, topic: str, queue: str) -> bool:
-        """End a subscription, and return whether there was one. The copies that the queue has are kept."""
-        request = api.UnsubscribeRequest(topic=topic, queue=queue)
+    async def delete(self, topic: str, queue: str, *, drop_messages: bool = False) -> bool:
+        """End a subscription, and return whether there was one. The copies that the queue has are kept.
+
+        Without ``drop_messages``, the messages for a subscription from ``on=`` wait 70 minutes for a rollback.
+        """
+        request = api.UnsubscribeRequest(topic=topic, queue=queue, drop_messages=drop_messages)
         return (await self._calls.reply("unsubscribe", request, api.SubscriptionReply)).changed

@@ -11,7 +11,6 @@ from typing import Final
 from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq.wire.names import FUNCTIONS_SUFFIX, is_topic
-from raftq.wire.subscriptions import Subscription
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.apis.diagnostics.task_problems import MAX_FAILURES
 from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, MAX_PROBLEMS_PER_KIND, UNSERVED_MS
@@ -26,6 +25,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.topics.delivery import refusal_in
 from raftq_cluster.service.topics.old_queues import ADVICE
+from raftq_cluster.service.topics.stored import Subscription
 
 _MAX_APPS: Final = 100  # whose function records one check reads
 _MAX_FUNCTIONS: Final = 10_000  # of one app
@@ -117,7 +117,11 @@ async def _unused_problems(
         if not worker.ended_at or seen_at(worker) > now_ms - UNSERVED_MS
         for name in worker.queues
     }
-    unserved = [subscription for subscription in subscriptions if subscription.queue not in served]
+    unserved = [
+        subscription
+        for subscription in subscriptions
+        if subscription.queue not in served and not subscription.held_until
+    ]
     declared = {
         subscription.queue
         for subscription in unserved

@@ -14,8 +14,8 @@ const COLUMNS = [['Topic'], ['Subscribers'], ['Backlog', 'n'], ['Delayed', 'n wi
 // A token that may read only a subscriber gets no counts.
 const number = (n) => (n === undefined ? '–' : count(n))
 
-const subscriber = ({ queue: name, owed, error }) => html`
-  <p><a href="${queuePage(name)}">${name}</a></p>
+const subscriber = ({ queue: name, held_until: heldUntil, owed, error }) => html`
+  <p><a href="${queuePage(name)}">${name}</a>${heldUntil > 0 && ' (held)'}</p>
   ${owed > 0 && html`<p class="note">Waiting for its copy: ${exact(owed)}${error && `, because: ${error}`}</p>`}`
 
 const row = ({ name, subscribers, backlog, delayed, unrouted, more_unrouted: hasMore }) => html`

@@ -32,19 +32,27 @@ MAX_STEP_BYTES: Final = 512 << 10  # of the copies of one step, unless it has on
 # What a copy counts as besides its data, so that small ones have a limit too.
 _COPY_BYTES: Final = 1_000
 _REFUSES: Final = " takes no copy: "  # in an error, between the subscriber and the reason
+HELD: Final = "the current code has no such on=, so its messages wait for a rollback"
 _decode_owed: Final = json.Decoder(list[str]).decode
 
 
 class Delivery:
     """The copies that a claimed message still needs. Pass the outcome of each :meth:`step` to :meth:`goes_on`."""
 
-    def __init__(self, row: TaskRow, subscribers: Sequence[str], new_id: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        row: TaskRow,
+        subscribers: Sequence[str],
+        new_id: Callable[[], str],
+        held: Sequence[str] = (),
+    ) -> None:
         self._row = row
         self._new_id = new_id
         self._header = _header_of(row)
         # A publisher can write ``owed`` too, so it only ever narrows the subscribers.
         if (owed := owed_by(row)) is not None:
             subscribers = [queue for queue in subscribers if queue in owed]
+            held = [queue for queue in held if queue in owed]
         self._is_continued = owed is not None
         copied = {META: self._header[META]} if META in self._header else {}
         header = json.encode(copied | {TOPIC: row.queue})
@@ -54,7 +62,7 @@ class Delivery:
         width = min(max(1, MAX_STEP_BYTES // self._copy_bytes), MAX_SUBSCRIBERS)
         # The subscribers of each coming step.
         self._steps = [subscribers[at : at + width] for at in range(0, len(subscribers), width)]
-        self._refused: dict[str, str] = {}  # the error of each queue that takes no copy
+        self._refused = dict.fromkeys(held, HELD)  # the error of each queue that takes no copy
         self._copies: list[op.Insert] = []  # those of the current step
         self._error: str | None = None  # set if the message is only to be released
         self._log = ""  # for the message's record in the history

@@ -101,17 +101,19 @@ class Relay(Consumer):
             for delivery in deliveries:
                 delivery.postpone(refusal.detail)
             return deliveries
-        return [Delivery(row, subscribers, new_id) for row in rows]
+        active = [subscriber.queue for subscriber in subscribers if not subscriber.held_until]
+        held = [subscriber.queue for subscriber in subscribers if subscriber.held_until]
+        return [Delivery(row, active, new_id, held) for row in rows]
 
-    async def _subscribers(self, topic: str) -> Sequence[str]:
+    async def _subscribers(self, topic: str) -> Sequence[stored.Subscription]:
         """Return the queues that subscribe to a topic. Raises ``Refusal`` if its messages must wait."""
-        query = stored.docs_query(topic, omit_values=True)
+        query = stored.docs_query(topic)
         if self._service.shards is None:
             # This node has just applied the claim, so its own state is recent enough.
             found = await self._backend.read(query, stale=True)
         else:
             found = await self._service.read(query)
-        subscribers = [doc.secondary_key for doc in stored.valid_docs(found.value)]
+        subscribers = stored.subscriptions_in(found.value, self._backend.now_ms())
         failure = await self._declare(topic)
         if failure is not None and not subscribers:  # the history would not have the messages
             raise refusal_of(failure)

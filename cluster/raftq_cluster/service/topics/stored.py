@@ -3,6 +3,9 @@
 A subscription is a doc whose key is the topic, and whose secondary key is the queue. The relay acts on it without a
 token. So neither of the two teams may write it: a forged doc could write into any queue, or read any topic. All
 subscriptions are therefore in one namespace that belongs to no app, and only ``apis/subscriptions`` writes there.
+
+A deploy that removes ``on=`` may be rolled back, so it only *holds* the subscription. The messages then wait in the
+topic until the queue subscribes again, or the hold expires. An expired hold counts as deleted.
 """
 
 from collections.abc import Iterable
@@ -10,6 +13,10 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
+from msgspec import MsgspecError, Struct, json
+from msgspec.structs import replace
+
+from raftq.wire.durations import HOUR_MS, MINUTE_MS
 from raftq.wire.names import is_topic
 from raftq.wire.subscriptions import MAX_SUBSCRIPTIONS
 from raftq_cluster.core.outcomes import DocRow
@@ -21,6 +28,26 @@ from raftq_cluster.service.schedules.runs import is_function
 NAMESPACE: Final = "/raftq-subscriptions"
 # Concurrent requests can exceed the limit on subscriptions by a few.
 _MAX_DOCS: Final = 2 * MAX_SUBSCRIPTIONS
+# An hour, and the time that the workers of a rollback may need to take over.
+HOLD_MS: Final = HOUR_MS + 10 * MINUTE_MS
+
+
+class Subscription(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value of a subscription's doc. ``held_until`` is 0 unless it is held."""
+
+    topic: str
+    queue: str
+    in_code: bool = False
+    set_by: str = ""
+    since: int = 0
+    held_until: int = 0
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether this was held, and no longer is."""
+        return 0 < self.held_until <= now_ms
+
+
+_decode: Final = json.Decoder(Subscription).decode
 
 
 def id_of(topic: str, queue: str) -> str:
@@ -51,6 +78,21 @@ def check_subscription(topic: str, queue: str) -> None:
 def valid_docs(docs: Iterable[DocRow]) -> list[DocRow]:
     """Return the docs that are subscriptions. An operator can write others into their namespace."""
     return [doc for doc in docs if _is_valid(doc.id, doc.key, doc.secondary_key)]
+
+
+def subscriptions_in(docs: Iterable[DocRow], now_ms: int) -> list[Subscription]:
+    """Return the active and the held subscriptions among these docs."""
+    found = map(subscription_of, valid_docs(docs))
+    return [subscription for subscription in found if not subscription.has_expired(now_ms)]
+
+
+def subscription_of(doc: DocRow) -> Subscription:
+    """Return what a doc stores. The topic and the queue are its keys, whatever its value."""
+    try:
+        stored = _decode(doc.value)
+    except MsgspecError:
+        stored = Subscription(topic="", queue="")
+    return replace(stored, topic=doc.key, queue=doc.secondary_key, since=doc.created)
 
 
 @lru_cache(MAX_SUBSCRIPTIONS)  # the relay asks for each batch of messages
