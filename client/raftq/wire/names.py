@@ -134,7 +134,7 @@ def is_sqs_queue(name: str) -> bool:
 
 def is_trusted_namespace(namespace: str) -> bool:
     """Return whether nodes or workers act on the docs of a namespace. Inserting one then needs ``change`` too."""
-    return "/raftq-" in namespace or namespace == SQS_NAMESPACE
+    return "/raftq-" in namespace
 
 
 def prefix_of(name: str) -> str:

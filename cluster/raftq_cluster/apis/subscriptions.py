@@ -1,6 +1,6 @@
 """The verbs of ``client.subscriptions``.
 
-No client's token covers the docs that store subscriptions (``service/topics/stored``). So each verb checks the client's
+Only an operator may use the docs of subscriptions (``service/checks/node_docs``). So each verb checks the client's
 permissions on the topic and the queue, and then reads and writes with permissions of its own.
 """
 
@@ -20,11 +20,12 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.features import upgrade_note
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.outcomes import DocRow, Modified, Refused
-from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
+from raftq_cluster.core.permissions import CHANGE, DELETE, EVERYWHERE, INSERT, READ
 from raftq_cluster.core.queries import Namespaces, Tasks
 from raftq_cluster.core.rules import HELD_SUBSCRIPTIONS
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
+from raftq_cluster.service.checks.node_docs import NODE_DOCS
 from raftq_cluster.service.consumer import BATCH_SIZE
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.protocol.responses import checked
@@ -103,7 +104,7 @@ async def _update(
     change: Callable[[Subscription | None], Subscription | None],
 ) -> Result:
     """Replace a subscription by the result of ``change``. None stands for no subscription."""
-    node = client.with_permissions(ALL & ~ADMIN, NAMESPACE)
+    node = client.with_permissions(NODE_DOCS, EVERYWHERE)
     id_ = id_of(topic, queue)
     for _ in range(_MAX_TRIES):
         found = await node.read(docs_query(topic))
@@ -182,7 +183,7 @@ async def readable_subscriptions(
 
     With a ``path``, one of the two must also be at or below it.
     """
-    node = client.with_permissions(READ, NAMESPACE).routed()
+    node = client.with_permissions(NODE_DOCS, EVERYWHERE).routed()
     answer = await node.read(docs_query(None), stale=stale)
     docs = valid_docs(
         doc

@@ -17,9 +17,9 @@ import grpc
 import pytest
 from google.protobuf import json_format
 from tests.support.auth import permissions_matrix
-from tests.support.auth.permissions_matrix import ALL, Requirement, Rule
+from tests.support.auth.permissions_matrix import ALL, NODE_DOCS, Requirement, Rule
 from tests.support.auth.tokens import Tokens, secret_of
-from tests.support.in_process import http_node, text_node
+from tests.support.in_process import http_node, services, text_node
 from tests.support.in_process.node import ELSEWHERE, MEMORY
 from tests.support.protocols import grpc_peer, sqs_peer
 from tests.support.samples import bounded
@@ -35,6 +35,7 @@ from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
+from raftq_cluster.dialects.sqs import catalog
 from raftq_cluster.dialects.sqs.actions import ACTIONS as SQS_ACTIONS
 from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
 from raftq_cluster.servers.text.batch import HANDLERS
@@ -42,6 +43,7 @@ from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.topics import stored
 
 pytestmark = pytest.mark.asyncio
 
@@ -392,3 +394,38 @@ async def test_policy_agent_decides_permission_check_of_dialect() -> None:
         allowed = [name for bit, name in NAMES.items() if await service.allows(bit, "/sqs/a")]
         assert allowed == ["insert"]
         assert not await service.allows(sum(NAMES), "/sqs/b")
+
+
+# Nodes act on these docs without a token.
+NAMESPACES: Final = (stored.NAMESPACE, catalog.NAMESPACE)
+NEEDS_OPERATOR: Final = "this needs the permission admin on queue *"
+ALL_BUT_ADMIN: Final = f"{','.join(sorted(ALL - {'admin'}))}:*"
+
+
+def in_namespace(request: Any, namespace: str) -> Any:
+    return json.loads(json.dumps(request).replace('"Q"', f'"{namespace}"'))
+
+
+@pytest.mark.parametrize("protocol", NODE_DOCS)
+@pytest.mark.parametrize("namespace", NAMESPACES)
+async def test_docs_of_nodes_need_admin_on_all_queues(
+    tmp_path: Path, protocol: str, namespace: str
+) -> None:
+    serving, how, _, _ = PROTOCOLS[protocol]
+    tokens = Tokens(tmp_path, other=["all:*"])
+    async with serving(tokens, how) as (_, ask_any):
+        for grant in (f"all:{namespace[:2]}*", f"all:{namespace}", ALL_BUT_ADMIN, "all:*"):
+            tokens.write(caller=[grant])
+            for verb, request in NODE_DOCS[protocol]:
+                answer = await ask_any(verb, in_namespace(request, namespace))
+                assert (NEEDS_OPERATOR in answer) == (grant != "all:*"), (grant, request)
+
+
+@pytest.mark.parametrize("namespace", NAMESPACES)
+async def test_policy_agent_cannot_grant_docs_of_nodes(namespace: str) -> None:
+    async with http_node.serving() as node:
+        agent, waits = Agent(parse_grants(["all:*"])), AuthorizedWaits(node.service)
+        service = PolicyService(node.service, Principal("a", ()), agent, digest="", waits=waits)
+        for verb, request in NODE_DOCS["http"]:
+            with pytest.raises(Refusal, match="permission admin"):
+                await services.ask(service, verb, **in_namespace(request, namespace))

@@ -343,3 +343,22 @@ PAGES: Final[dict[str, tuple[Rule, ...]]] = {
     "token": (Rule(("GET", "/v1/token")),),
     "metrics": (requires(("GET", "/metrics"), "read|admin", "*"),),
 }
+
+
+def _about_docs(rules: dict[str, tuple[Rule, ...]]) -> list[tuple[str, Any]]:
+    return [
+        (verb, rule.request)
+        for verb, known in rules.items()
+        for rule in known
+        if "'namespace'" in str(rule.request)
+    ]
+
+
+# The requests that need ``admin`` on all queues if ``Q`` is a namespace of the nodes, by protocol.
+NODE_DOCS: Final = {
+    "http": _about_docs(VERBS),
+    "text": _about_docs(VERBS),
+    "entroq-rest": _about_docs(ENTROQ),
+    "entroq-connect": _about_docs(ENTROQ),
+    "entroq-grpc": _about_docs(ENTROQ_OVER_GRPC),
+}

@@ -1,7 +1,7 @@
 """Read and write the definitions of queues. Each is one doc in the namespace ``/sqs``, with the queue's name as key.
 
-No pattern of queues such as ``/sqs/*`` matches that namespace. So a token cannot forge a redrive policy with raftq's
-own API, or read tags that it may not see. The functions here use permissions of their own: their callers must have
+Only an operator may use these docs directly (``service/checks/node_docs``). So no other token can forge a redrive
+policy, or read tags that it may not see. The functions here use permissions of their own: their callers must have
 checked the token's.
 """
 
@@ -14,7 +14,7 @@ import msgspec
 from raftq.wire import documents as wire
 from raftq.wire.names import SQS_NAMESPACE
 from raftq_cluster.core.outcomes import DocRow, Modified, Refused
-from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, READ
+from raftq_cluster.core.permissions import EVERYWHERE
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.dialects.sqs import calls
 from raftq_cluster.dialects.sqs.calls import Call, digest
@@ -27,6 +27,7 @@ from raftq_cluster.dialects.sqs.definitions import (
     queue_of,
 )
 from raftq_cluster.dialects.sqs.errors import SqsError, invalid
+from raftq_cluster.service.checks.node_docs import NODE_DOCS
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
@@ -63,7 +64,7 @@ async def find(call: Call, path: str) -> Queue | None:
     generation = cache.generation
     if path.startswith(PREFIX):
         query = Docs(NAMESPACE, (digest(path),), None, "", "", 1, omit_values=False)
-        rows = await calls.read(call.service.with_permissions(READ, NAMESPACE), query)
+        rows = await calls.read(call.service.with_permissions(NODE_DOCS, EVERYWHERE), query)
         queue = _queue_of_doc(path, rows[0]) if rows else None
     else:
         queue = queue_of(path, Definition())
@@ -84,7 +85,7 @@ async def scan(call: Call, prefix: str, after: str, permissions: int) -> AsyncIt
 
     The token has one of the permissions on each. A queue whose definition is invalid gets the default one.
     """
-    reader = call.service.with_permissions(READ, NAMESPACE)
+    reader = call.service.with_permissions(NODE_DOCS, EVERYWHERE)
     while True:
         # A space and a tilde sort before and after all characters of a name.
         start = max(prefix, f"{after} ")
@@ -150,7 +151,7 @@ def too_many_conflicts() -> Refusal:
 
 async def _write(call: Call, path: str, **parts: Any) -> bool:
     """Run a modification of a definition. Return False if the doc's version or existence conflicts with it."""
-    writer = call.service.with_permissions(INSERT | CHANGE | DELETE, NAMESPACE)
+    writer = call.service.with_permissions(NODE_DOCS, EVERYWHERE)
     operation = modify_of(writer, wire.ModifyRequest(claimant=call.claimant, **parts))
     try:
         index, (outcome,) = await call.run([operation], writer)

@@ -20,11 +20,13 @@ from raftq_cluster.core.permissions import (
     CHANGE,
     CLAIM,
     DELETE,
+    EVERYWHERE,
     INSERT,
     READ,
     Grants,
     allows,
 )
+from raftq_cluster.service.checks.node_docs import NODE_NAMESPACES
 from raftq_cluster.service.checks.paths import patterns_of, permitted
 from raftq_cluster.service.checks.worker_data import protected_queues
 
@@ -59,6 +61,18 @@ def _never(_operation: Any) -> bool:
     return False
 
 
+def doc_needs(permission: int, namespace: str) -> Iterator[Need]:
+    """Yield what is needed to use ``permission`` on the docs of a namespace."""
+    if namespace in NODE_NAMESPACES:
+        yield ADMIN, EVERYWHERE, False
+    yield permission, namespace, True
+
+
+def _claim_docs_needs(claim: op.ClaimDocs, _grants: Grants) -> Iterator[Need]:
+    for doc_set in claim.sets:
+        yield from doc_needs(CLAIM, doc_set.namespace)
+
+
 def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
     for insert in modify.inserts:
         yield INSERT, insert.queue, False
@@ -75,7 +89,7 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
         (CLAIM, docs.leases),
     ):
         for part in parts:
-            yield permission, part.namespace, True
+            yield from doc_needs(permission, part.namespace)
     for doc in docs.inserts:
         if is_trusted_namespace(doc.namespace):
             yield CHANGE, doc.namespace, True
@@ -168,7 +182,7 @@ EFFECTS: Final[dict[int, Effects]] = {
         stores_keys=_never,
     ),
     op.CLAIM_DOCS: Effects(
-        needs=lambda claim, _: [(CLAIM, doc_set.namespace, True) for doc_set in claim.sets],
+        needs=_claim_docs_needs,
         # A claim that shares the lease of a task needs ``read`` on that task's queue.
         may_need=lambda claim, _: 0 if claim.task is None else READ,
         stores_data=op.can_grow,

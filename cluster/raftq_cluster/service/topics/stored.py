@@ -22,10 +22,11 @@ from raftq.wire.subscriptions import MAX_SUBSCRIPTIONS
 from raftq_cluster.core.outcomes import DocRow
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.service.checks.names import check_queue
+from raftq_cluster.service.checks.node_docs import SUBSCRIPTIONS_NAMESPACE
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.schedules.runs import is_function
 
-NAMESPACE: Final = "/raftq-subscriptions"
+NAMESPACE: Final = SUBSCRIPTIONS_NAMESPACE
 # Concurrent requests can exceed the limit on subscriptions by a few.
 _MAX_DOCS: Final = 2 * MAX_SUBSCRIPTIONS
 # An hour, and the time that the workers of a rollback may need to take over.
