@@ -13,6 +13,7 @@ FROZEN = {
     # In 0.1.0, this migration formatted the random cluster id with MD5. Both versions create the same schema.
     1: "6fc2dfa97812b3f5aec71cd4ac27a7ba3ae6ff4dc6dcdbbd609487f19171714b",
     2: "56d61377133126a878fa8b37e57b1f2bb570748d14939fe701c6014ab655274e",
+    3: "4395698441687873268f36e0271d246eb7998ce5c619d8a2dc8de6634b6b3a3b",
 }
 
 

@@ -19,7 +19,7 @@ from msgspec import UNSET
 
 from raftq.model.tasks import Change, Task
 from raftq.wire.documents import JobState, ReasonCode
-from raftq.wire.job_header import decode_header
+from raftq.wire.job_header import OWED, decode_header
 from raftq.wire.names import RESERVED_HEADER_PREFIX, done_queue
 
 State: TypeAlias = JobState
@@ -38,8 +38,9 @@ PROGRESS: Final = "progress"  # this header field holds the progress that the jo
 # This header field holds the time at which a worker first found that the job's arguments do not match its code, in ms
 # since the epoch.
 INCOMPATIBLE_SINCE: Final = "incompatible_since"
-# These header fields are removed when a run writes its progress, and when the job fails or ends.
-TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
+# These header fields are removed when a run writes its progress, and when the job fails or ends. A job has ``owed`` if
+# it is a message that was moved out of its topic, and no worker may write that field back.
+TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE, OWED)
 
 
 # --- the state of a job -------------------------------------------------------------------------
@@ -145,4 +146,8 @@ def incompatible_header(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]
 
     The header records when the mismatch began. It also includes ``fields``, the header fields that this run has set.
     """
-    return {**task.job_header, INCOMPATIBLE_SINCE: task.modified - incompatible_ms(task), **fields}
+    return {
+        **base_header(task),
+        INCOMPATIBLE_SINCE: task.modified - incompatible_ms(task),
+        **fields,
+    }

@@ -17,7 +17,7 @@ import grpc
 import pytest
 from google.protobuf import json_format
 from tests.support.auth import permissions_matrix
-from tests.support.auth.permissions_matrix import ALL, NODE_DOCS, Requirement, Rule
+from tests.support.auth.permissions_matrix import ALL, NODE_DOCS, WRITES_OWED, Requirement, Rule
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, services, text_node
 from tests.support.in_process.node import ELSEWHERE, MEMORY
@@ -429,3 +429,23 @@ async def test_policy_agent_cannot_grant_docs_of_nodes(namespace: str) -> None:
         for verb, request in NODE_DOCS["http"]:
             with pytest.raises(Refusal, match="permission admin"):
                 await services.ask(service, verb, **in_namespace(request, namespace))
+
+
+@pytest.mark.parametrize("protocol", ["http", "text"])
+async def test_owed_needs_admin_on_all_queues(tmp_path: Path, protocol: str) -> None:
+    serving, how, _, _ = PROTOCOLS[protocol]
+    tokens = Tokens(tmp_path, other=["all:*"])
+    async with serving(tokens, how) as (_, ask_any):
+        for grant in ("all:/shop/*", ALL_BUT_ADMIN, "all:*"):
+            tokens.write(caller=[grant])
+            for verb, request in WRITES_OWED:
+                answer = await ask_any(verb, placed(request, "/shop"))
+                assert (NEEDS_OPERATOR in answer) == (grant != "all:*"), (grant, request, answer)
+
+
+async def test_policy_agent_cannot_grant_owed() -> None:
+    async with http_node.serving() as node:
+        agent, waits = Agent(parse_grants(["all:*"])), AuthorizedWaits(node.service)
+        service = PolicyService(node.service, Principal("a", ()), agent, digest="", waits=waits)
+        with pytest.raises(Refusal, match="permission admin"):
+            await services.ask(service, "modify", **placed(WRITES_OWED[0][1], "/shop"))

@@ -375,6 +375,7 @@ async def test_insert_refuses_the_queue_of_schedules(database, app):
         ("/mail/out", '{"progress": null}', False),
         ("/mail/out", '{"keep_ms": 1, "a": {"progress": 1}}', True),
         ("/shop/order", '{"progress": 1}', True),
+        ("/shop/raftq-topics/paid", '{"owed": ["/mail/out"]}', False),
     ],
 )
 async def test_insert_checks_the_permissions_of_the_role(database, app, queue, header, is_allowed):

@@ -362,3 +362,17 @@ NODE_DOCS: Final = {
     "entroq-connect": _about_docs(ENTROQ),
     "entroq-grpc": _about_docs(ENTROQ_OVER_GRPC),
 }
+
+_OWED: Final = {"job_header": {"owed": ["R"]}}
+# The requests that need ``admin`` on all queues, because they would choose the subscribers of a message.
+WRITES_OWED: Final = (
+    ("modify", {"inserts": [{"queue": TOPIC, **_OWED}]}),
+    ("modify", {"inserts": [{"queue": TOPIC, **_OWED}], "dry_run": True}),
+    ("modify", {"inserts": [{"queue": "Q", **_OWED}]}),  # from where it could be moved
+    ("modify", {"changes": [TASK | _OWED]}),
+    ("modify", {"changes": [{**TASK, "queue": TOPIC, **_OWED}]}),
+    (
+        "modify_and_claim",
+        {"modify": {"inserts": [{"queue": TOPIC, **_OWED}]}, "claim": {"queues": ["R"]}},
+    ),
+)

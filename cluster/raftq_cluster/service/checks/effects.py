@@ -28,7 +28,7 @@ from raftq_cluster.core.permissions import (
 )
 from raftq_cluster.service.checks.node_docs import NODE_NAMESPACES
 from raftq_cluster.service.checks.paths import patterns_of, permitted
-from raftq_cluster.service.checks.worker_data import protected_queues
+from raftq_cluster.service.checks.worker_data import protected_queues, writes_owed
 
 Need: TypeAlias = tuple[int, str, bool]
 """A required permission, as ``(permission, name, is_namespace)``.
@@ -78,6 +78,8 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
         yield INSERT, insert.queue, False
     for queue in protected_queues(modify, grants):
         yield CHANGE, queue, False
+    if writes_owed(modify):
+        yield ADMIN, EVERYWHERE, False
     if not modify.more:
         return
     docs = op.docs_of(modify)
