@@ -341,7 +341,7 @@ def _level_of(state: State, modify: op.Modify) -> tuple[int, int]:
     The level says how many eighths of the headroom above a storage limit the modification may use. If the modification
     affects several tasks, a level is computed for each task, and the lowest applies.
     """
-    if op.starts_work(modify) or (modify.inserts and op.header_of(modify).is_scheduler):
+    if op.starts_work(modify) or (modify.inserts and op.header_of(modify).inserts_new_work):
         return NEW, 0
     more = op.more_of(modify)
     leaving = {delete.id for delete in modify.deletes}
