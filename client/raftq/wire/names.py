@@ -87,6 +87,11 @@ def is_topic(queue: str) -> bool:
     return queue.rpartition("/")[0].endswith(f"/{TOPICS}") and role_of(queue) == "work"
 
 
+def names_topics(path: str) -> bool:
+    """Return whether a path or a prefix is about topics. One that is about a whole app leaves its topics alone."""
+    return f"/{TOPICS}/" in f"{path}/"
+
+
 def schedules_queue(function: str) -> str:
     """Return the queue that stores the schedules of the function ``APP/FUNCTION``."""
     return function.rpartition("/")[0] + SCHEDULES_SUFFIX

@@ -74,6 +74,7 @@ PLAIN_WORKER_LISTS: Final = Feature(
     3, "Nodes send their lists of workers in a new form.", is_message=True
 )
 HELD_SUBSCRIPTIONS: Final = Feature(3, "Messages wait for a subscriber that a deploy has removed.")
+TOPICS_BY_NAME: Final = Feature(3, "An app's limits and group pauses leave its topics alone.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -88,4 +89,5 @@ FEATURES: Final[Sequence[Feature]] = (
     TERMS_IN_READS,
     PLAIN_WORKER_LISTS,
     HELD_SUBSCRIPTIONS,
+    TOPICS_BY_NAME,
 )

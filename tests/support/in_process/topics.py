@@ -55,7 +55,7 @@ class TopicNode:
 async def topic_node(log_format: int | None = None) -> AsyncIterator[TopicNode]:
     node = TopicNode()
     if log_format is not None:
-        node.backend._machine.rules = log_format
+        node.backend._machine.set_rules(log_format)
     await node.service.start()
     try:
         yield node

@@ -161,7 +161,9 @@ class _Action(ABC):
                 # Otherwise a retry of this request would get a later cutoff, and could change newer tasks too.
                 return api.ActionReply(results=[], before=cursor.time, next=str(cursor))
         self._before = cursor.time
-        listing = Listing(self._call, self._client, request)
+        # A command about an app must not keep its published messages from their subscribers. A plain requeue does not.
+        loses_messages = not isinstance(request, api.RequeueRequest) or bool(request.to)
+        listing = Listing(self._call, self._client, request, spares_topics=loses_messages)
         tasks, following = await listing.page(passes, cursor, PAGE_TASKS)
         self._index = listing.index
         await self._apply_page(tasks, cursor.time)

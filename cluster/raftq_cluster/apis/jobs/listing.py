@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
-from raftq.wire.names import queues_of, role_of, work_queue_of
+from raftq.wire.names import is_topic, names_topics, queues_of, role_of, work_queue_of
 from raftq.wire.queues import Queue, QueuesRequest
 from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
@@ -90,9 +90,22 @@ def filter_of(document: wire.TaskFilter) -> TaskFilter:
 
 
 class Listing:
-    """Reads the jobs that a filter selects, with the client's permissions."""
+    """Reads the jobs that a filter selects, with the client's permissions.
 
-    def __init__(self, call: Call, client: ServiceApi, selection: api.JobFilter) -> None:
+    With ``spares_topics``, a path selects messages only if it names topics.
+    """
+
+    def __init__(
+        self,
+        call: Call,
+        client: ServiceApi,
+        selection: api.JobFilter,
+        *,
+        spares_topics: bool = False,
+    ) -> None:
+        self._skips_topics = spares_topics and not names_topics(
+            selection.queue or selection.path or ""
+        )
         self._filter = filter_of(selection)
         self._call = call
         self._client = client
@@ -178,6 +191,8 @@ class Listing:
                 query = query._replace(names=tuple(queues_of(name)))
             walk = QueueWalk(self._client, query)
             async for queue in walk:
+                if self._skips_topics and is_topic(work_queue_of(queue.name)):
+                    continue
                 present = _states_in(queue)
                 wanted = [state for state in states if state in present]
                 if wanted and (name or _is_listed(queue.name, path)):

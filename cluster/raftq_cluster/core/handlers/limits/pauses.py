@@ -15,12 +15,13 @@ the worker's whole commit.
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.wire.names import MAX_SNOOZE_MS, role_of, work_queue_of
+from raftq.wire.names import MAX_SNOOZE_MS, is_topic, names_topics, role_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, Event
 from raftq_cluster.core.outcomes import Done, Outcome, Pause, Refused, store_full
 from raftq_cluster.core.patterns import expanded
 from raftq_cluster.core.permissions import ADMIN, allows
+from raftq_cluster.core.rules import TOPICS_BY_NAME
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.pauses import MAX_PREFIX_PAUSES
 from raftq_cluster.core.tables.task import Task
@@ -91,6 +92,8 @@ def _work_queues(state: State, path: str) -> set[str]:
     with_tasks = map(work_queue_of, state.queues.matching([f"{name}/"], [name]))
     declared = [function for function in state.docs.functions if function.startswith(name)]
     known = {queue for queue in (*with_tasks, *declared) if role_of(queue) == "work"}
+    if state.rules >= TOPICS_BY_NAME.log_format and not names_topics(path):
+        known = {queue for queue in known if not is_topic(queue)}
     return known | {name} if name == path and not is_app(state, name) else known
 
 
