@@ -151,11 +151,13 @@ class MovePrefixRequest(Document):
 
     The response comes at once, and the nodes finish the move by themselves. ``start`` does nothing if the move is in
     progress or done. ``status`` only reports it. ``cancel`` keeps the prefix where it is, unless it is handed over.
+    A move that would separate a topic from a subscriber needs ``force``; their messages wait until both have moved.
     """
 
     prefix: Annotated[str, Meta(max_length=256, pattern=r"^[^/*\x00-\x20\x7f]+\Z")]
     shard: Annotated[str, Meta(min_length=1, max_length=256)]
     action: Literal["start", "status", "cancel"] = "start"
+    force: bool = False
 
 
 class MovePrefixReply(TopLevelReply, kw_only=True):

@@ -104,12 +104,12 @@ async def test_relay_holds_copy_while_a_move_separates_the_subscriber():
         service = shards["main"]
         for queue in (MAIL, POINTS):
             await ask(service, "subscribe", topic=PAID, queue=queue)
-        await moved(shards, "mail", "other")
+        await moved(shards, "mail", "other", force=True)
         await publish(service, 7)
         assert await received(service, POINTS) == [7]
         topic = await listed_when(service, lambda topic: topic.subscribers[1].owed)
         assert "shard" in topic.subscribers[1].error
-        await moved(shards, "shop", "other")
+        await moved(shards, "shop", "other", force=True)
         clock.jump(1_000)
         assert await received(service, MAIL) == [7]
 

@@ -562,3 +562,9 @@ def test_top_shows_no_rate_for_queue_missing_from_previous_list(monkeypatch):
     monkeypatch.setattr(top_verb, "_MAX_QUEUES", 1)
     before, now = Mock(now_ms=0, queues=[queue("a")]), Mock(now_ms=1_000, queues=[queue("b")])
     assert top_verb._rate_column(now, before).show(queue("b"), 0) == ""
+
+
+def test_cluster_move_passes_force():
+    move = Mock(return_value=MovePrefixReply(owner="mail", state="settled", tasks=0, failure=""))
+    invoke(RecordingClient(move_prefix=move), "cluster", "move", "news", "mail", "--force")
+    assert move.call_args.kwargs == {"force": True}
