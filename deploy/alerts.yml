@@ -187,6 +187,14 @@ groups:
           summary: "{{ $value }} schedules in {{ $labels.queue }} are overdue"
           description: Their runs cannot be enqueued, for example because a queue is full. `raftq check` says why.
 
+      - alert: RaftqRollbackBlocked
+        expr: max by (cluster, queue) (raftq:problems{kind="rollback_blocked"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Old and new code of {{ $labels.queue }} keep running side by side"
+          description: The limits, schedules and subscriptions of the newer code apply. `raftq check` names a worker of each.
+
       - alert: RaftqSubscriberStuck
         expr: max by (cluster, queue) (raftq:problems{kind=~"topic_blocked|subscription_unused"}) > 0
         for: 2m

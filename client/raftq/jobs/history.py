@@ -9,6 +9,7 @@ from msgspec import UNSET, Raw, json
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.serialization.alignment import encode_as_any
+from raftq.safe_text.command_line import command_line
 from raftq.safe_text.printable import truncated
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_FIELD_BYTES
@@ -56,11 +57,11 @@ async def write_retention(
 
 def warn_about_retention(error: RaftqError, pattern: str, retention_ms: int) -> None:
     """Warn that the history retention could not be set for ``pattern``, and show the command that sets it."""
+    retention = f"{retention_ms / DAY_MS:g}d" if retention_ms else "off"
     _log.warning(
-        "cannot set the retention of the job history: %s. An administrator can: raftq queues set '%s' --history %s",
+        "cannot set the retention of the job history: %s. An administrator can: %s",
         error,
-        pattern,
-        f"{retention_ms / DAY_MS:g}d" if retention_ms else "off",
+        command_line("raftq queues set", pattern, options=f"--history {retention}"),
     )
 
 

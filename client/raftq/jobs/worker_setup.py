@@ -91,7 +91,9 @@ def worker_of(
     worker = Worker(client, *queues, **options)
     control = control_of(worker)
     control.release = next(filter(None, [app_state(app).release for app in apps]), "")
-    deploy_sync = DeploySync(served, _limits_of(apps, served, is_partial=only is not None))
+    is_partial = only is not None
+    limits = _limits_of(apps, served, is_partial=is_partial)
+    deploy_sync = DeploySync(served, limits, pools, is_partial=is_partial)
     running_pools = {spec_of(function).config.pool for _, function in runnable}
 
     async def load_and_store(client: AsyncClient) -> None:

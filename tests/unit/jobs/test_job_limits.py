@@ -9,7 +9,7 @@ from tests.unit.jobs.memory_worker import working_on
 from raftq import App, JobNotFound, PermissionDenied
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.deploys.declarations import declaration_of
-from raftq.jobs.deploys.deploy_sync import write_settings
+from raftq.jobs.deploys.queue_settings import write_settings
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings
 

@@ -1,11 +1,11 @@
 """What a worker's code declares about a function or a shared limit, and the record in which the cluster keeps it. Pure.
 
-:mod:`raftq.jobs.deploys.deploy_sync` stores the declarations, and explains the versions in a record.
+:mod:`raftq.jobs.deploys.deploy_sync` stores the declarations.
 """
 
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -13,53 +13,20 @@ from msgspec.structs import replace
 from raftq.jobs.config import DEFAULT_POOL
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.deploys.in_code import schedule_in_code
+from raftq.jobs.deploys.origins import Origin
+from raftq.jobs.deploys.versions import EMPTY_DIGEST, CodeVersions
 from raftq.jobs.limits.limit import Limit, limit_spec
+from raftq.wire.live_code import Declared
+from raftq.wire.names import FUNCTIONS_SUFFIX
 
-# A worker with older code probes whether any worker still runs the current code. This is the
-# minimum time between two probes for a function, across all workers.
-PROBE_INTERVAL_MS: Final = 50_000
-# After this many unanswered probes, workers assume that the current code no longer runs, and the older code takes over.
-MAX_MISSED_PROBES: Final = 4
-# How many code versions, each identified by a digest, a function's record remembers.
-MAX_SEEN: Final = 20
 BOUNDS: Final = ("max_running", "max_running_per_group", "rate", "rate_per_group", "burst")
 _DIGEST_BYTES: Final = 8
-# The digest of a job function that has only default options, no schedule and no limits.
-_EMPTY_DIGEST: Final = ""
-
-
-class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The digests of the code versions that workers have run."""
-
-    seen: tuple[str, ...]
-    """The last ``MAX_SEEN`` digests, in the order in which they first appeared."""
-    current: str
-    """The digest of the current code version. Only workers with this version may store the schedule and limits."""
-    missed_probes: int = 0
-    """How often workers with older code have probed for the current code without an answer.
-
-    A worker with the current code answers by resetting this count to 0.
-    """
-    probed_at: int = 0
-    """The time of the last probe, in ms since the epoch."""
-
-    def after_check(self, digest: str, now_ms: int) -> "CodeVersions":
-        """Return the updated versions after a worker's periodic check. The digest identifies that worker's code."""
-        seen = self.seen if digest in self.seen else (*self.seen, digest)[-MAX_SEEN:]
-        is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
-        if is_newer or (digest != self.current and self.missed_probes >= MAX_MISSED_PROBES):
-            return CodeVersions(seen=seen, current=digest)
-        if digest == self.current:
-            return replace(self, missed_probes=0, probed_at=0)
-        if now_ms < self.probed_at + PROBE_INTERVAL_MS:
-            return self
-        return replace(self, missed_probes=self.missed_probes + 1, probed_at=now_ms)
 
 
 class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the cluster stores about a function, in a doc whose key is the function's name.
 
-    Only workers use ``versions``, ``stored`` and ``has_subscribed``. Nodes ignore these fields.
+    Only workers use ``versions``, ``stored``, ``has_subscribed`` and ``origin``. Nodes ignore these fields.
     """
 
     kind: str = "job"
@@ -76,9 +43,8 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The queue settings that a worker has last written. If the queue has another value, an operator has changed it."""
     has_subscribed: bool = False
     """Whether any version of the code had ``on=``. Otherwise workers need not look for its subscriptions."""
-
-
-NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
+    origin: Origin | None = None
+    """The program that has last declared the function with ``on=``."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True, eq=False)
@@ -90,6 +56,15 @@ class Declaration:
     record: FunctionRecord
     limits: dict[str, Any]  # the queue settings without which no job may run
     digest: str
+    origin: Origin | None = None
+    is_of_other_pool: bool = False
+
+    @property
+    def summary(self) -> Declared:
+        """What other workers need to know about this declaration."""
+        implemented = not (self.is_limit or self.record.external)
+        limits = tuple(sorted(self.limits))
+        return Declared(digest=self.digest, limits=limits, implemented=implemented)
 
     @property
     def is_limit(self) -> bool:
@@ -102,11 +77,8 @@ class Declaration:
         return self.limits | ({} if history_ms is None else {"history_ms": history_ms})
 
     def removes(self, setting: str) -> bool:
-        """Return whether to remove a setting that earlier code has stored.
-
-        Whatever concerns a shared limit is removed, because it would slow down other functions too.
-        """
-        return setting not in self.limits and setting in (BOUNDS if self.is_limit else ["uses"])
+        """Return whether to remove a setting that earlier code has stored."""
+        return setting not in self.limits and setting in (*BOUNDS, "uses")
 
     def replacing(self, old: FunctionRecord) -> FunctionRecord:
         """Return the record that replaces ``old`` if this code is current."""
@@ -118,11 +90,22 @@ class Declaration:
         }
         has_subscribed = old.has_subscribed or self.record.has_subscribed
         return replace(
-            self.record, versions=old.versions, stored=stored, has_subscribed=has_subscribed
+            self.record,
+            versions=old.versions,
+            stored=stored,
+            has_subscribed=has_subscribed,
+            origin=old.origin,
         )
 
 
-def declaration_of(function: JobDefinition) -> Declaration:
+# Maps a declaration to queue settings from its code, by name, such as ``{"max_running": 4}``. It can be a subset of
+# the settings, for example only the settings that have been stored. None stands for a removed setting.
+SettingsInCode: TypeAlias = dict[Declaration, dict[str, Any]]
+
+
+def declaration_of(
+    function: JobDefinition, origin: Origin | None = None, *, is_of_other_pool: bool = False
+) -> Declaration:
     """Return what the code declares about a function."""
     return Declaration(
         queue=function.queue,
@@ -130,6 +113,8 @@ def declaration_of(function: JobDefinition) -> Declaration:
         record=record_of(function),
         limits=spec_of(function).config.limits(),
         digest=digest_of(function),
+        origin=origin,
+        is_of_other_pool=is_of_other_pool,
     )
 
 
@@ -141,8 +126,13 @@ def declaration_of_limit(limit: Limit) -> Declaration:
         key=f"limit/{limit.path.rpartition('/')[2]}",
         record=FunctionRecord(),
         limits=limits,
-        digest=_digest(limits),
+        digest=digest_of_parts(limits),
     )
+
+
+def namespace_of(queue: str) -> str:
+    """Return the namespace with the record of a function or a shared limit."""
+    return queue.rpartition("/")[0] + FUNCTIONS_SUFFIX
 
 
 def record_of(function: JobDefinition) -> FunctionRecord:
@@ -167,10 +157,11 @@ def digest_of(function: JobDefinition) -> str:
     schedule = schedule_in_code(function)
     record = record_of(function)
     if not limits and schedule is None and record == FunctionRecord(external=record.external):
-        return _EMPTY_DIGEST
-    return _digest(limits, schedule, record, *spec_of(function).config.topics)
+        return EMPTY_DIGEST
+    return digest_of_parts(limits, schedule, record, *spec_of(function).config.topics)
 
 
-def _digest(*parts: object) -> str:
+def digest_of_parts(*parts: object) -> str:
+    """Return a digest of some values that can be encoded as JSON."""
     text = msgspec.json.encode(parts, order="sorted")
     return blake2b(text, digest_size=_DIGEST_BYTES).hexdigest()

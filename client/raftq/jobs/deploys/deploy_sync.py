@@ -1,108 +1,96 @@
 """Store the records, schedules, limits and subscriptions of a worker's code, unless another worker runs newer code.
 
 During a deploy, old and new workers run side by side, and start in any order. Only the newest code that is still
-running, the *current* version, may write. After a rollback, the old code becomes current again within minutes.
+running, the *current* version, may write (``versions``). A worker checks that at its start, whenever other code starts
+or stops (``live_code``), and once a minute. A function's implementation always wins over a stub (``external=True``).
 
-How workers find the current version:
-
-- A version is a digest of what the code declares about a function.
-- Each function has a record, a doc in the app's ``raftq-functions`` namespace. The record lists the versions in the
-  order of their first appearance, and names the current version. Each worker checks it once a minute.
-- Workers with older code *probe* for the current version by incrementing a counter in the record. Workers with the
-  current version reset the counter. If it reaches ``MAX_MISSED_PROBES``, the older code becomes current.
-- A function's implementation always wins over a mere declaration (``external=True``), even a newer one.
-
-How an operator's settings survive a deploy:
-
-- The record lists the queue settings that workers have last written. If the queue has another value, an operator has
-  set it. Workers leave that value alone until the value in the code changes.
-- A record and a setting cannot be written atomically. So a worker removes the old value from the record, writes the
-  setting, and then records the new value. After a crash in between, the setting is written again.
-
-A function never runs without its limits. Until they are stored, the worker *holds* its queue: it claims only from the
-others, whose jobs may free the space that the limits need.
-
-A shared limit has a record and versions like a function, and is stored before the queues that use it. If the code drops
-``uses=`` or an option of a limit, the setting stays in the record until a worker has removed it from the queue.
-
-Workers preserve unknown fields of a record, which a later release of raftq may have written.
+The current code removes a limit only once no running code has it. A function never runs without its limits: until they
+are stored, the worker *holds* its queue. It claims only from the others, whose jobs may free the space that the limits
+need.
 """
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
-
-import msgspec
-from msgspec import UNSET
-from msgspec.structs import asdict, replace
+from typing import Final
 
 from raftq.client.async_client import AsyncClient, calls_of
-from raftq.errors import (
-    DependencyError,
-    InvalidRequest,
-    Overloaded,
-    PermissionDenied,
-    RaftqError,
-)
+from raftq.errors import InvalidRequest, Overloaded, PermissionDenied, RaftqError, TooLarge
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.deploys.declarations import (
-    BOUNDS,
-    NO_VERSIONS,
-    CodeVersions,
     Declaration,
     FunctionRecord,
+    SettingsInCode,
     declaration_of,
     declaration_of_limit,
+    namespace_of,
 )
-from raftq.jobs.deploys.in_code import (
-    declare_schedules,
-    delete_removed_schedules,
+from raftq.jobs.deploys.in_code import declare_schedules, delete_removed_schedules
+from raftq.jobs.deploys.live_code import POLL_S, LiveCode
+from raftq.jobs.deploys.origins import Program
+from raftq.jobs.deploys.queue_settings import hold_without_limits, write_settings
+from raftq.jobs.deploys.records import Current, Currents, Records
+from raftq.jobs.deploys.subscriptions import (
+    declare_subscriptions,
+    keep_messages,
+    unsubscribe_deleted,
 )
-from raftq.jobs.deploys.subscriptions import declare_subscriptions
-from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
-from raftq.jobs.history import warn_about_retention, write_retention
+from raftq.jobs.history import warn_about_retention
 from raftq.jobs.limits.limit import Limit
-from raftq.model.docs import Doc, DocInsert
-from raftq.model.tasks import Modification
+from raftq.safe_text.command_line import command_line
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.clock import Clock
 from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.jobs import record_id
 from raftq.wire.names import FUNCTIONS_SUFFIX
-from raftq.wire.queue_settings import Settings
 
 # How often a worker compares its code with the function records that are stored in the cluster.
 CHECK_INTERVAL_S: Final = 60.0
 SHARING_FORMAT: Final = 2  # the log format of the node's features ``SHARED_LIMITS`` and ``TOPICS``
 
-# The queue settings that a function's options can set. Each maps to the value that resets it in ``raftq queues set``.
-_RESETS: Final = {
-    **dict.fromkeys(BOUNDS, 0),
-    "batch_size": 0,
-    "uses": 0,
-    "order": "priority",
-    "history_ms": "inherit",
-}
-
-# Maps a declaration to queue settings from its code, by name, such as ``{"max_running": 4}``. It can be a subset of
-# the settings, for example only the settings that have been stored. None stands for a removed setting.
-Declared: TypeAlias = dict[Declaration, dict[str, Any]]
-Records: TypeAlias = dict[Declaration, FunctionRecord]
-
 _log: Final = logging.getLogger("raftq.worker")
 
 
 class DeploySync:
-    """Keeps the stored schedules and limits of one worker's functions up to date."""
+    """Keeps the stored schedules, limits and subscriptions of one worker's functions up to date.
 
-    def __init__(self, functions: Mapping[str, JobDefinition], limits: Iterable[Limit]) -> None:
-        self._functions = functions  # by queue
-        self._declarations = [
-            *map(declaration_of_limit, limits),
-            *map(declaration_of, functions.values()),
-        ]
+    Args:
+        functions: the functions to declare, by queue.
+        limits: the shared limits to declare.
+        pools: the pools that the worker runs.
+        is_partial: whether the worker's apps may have further functions, which it must leave alone.
+    """
+
+    def __init__(
+        self,
+        functions: Mapping[str, JobDefinition],
+        limits: Iterable[Limit],
+        pools: Collection[str],
+        *,
+        is_partial: bool,
+    ) -> None:
+        self._functions = functions
+        self._programs = {} if is_partial else _programs_of(functions.values(), pools)
+        self._declarations = list(map(declaration_of_limit, limits))
+        for function in functions.values():
+            config = spec_of(function).config
+            program = self._programs.get(namespace_of(function.queue))
+            origin = None if program is None else program.origin_of(function)
+            is_other = not config.is_external and config.pool not in pools
+            self._declarations.append(declaration_of(function, origin, is_of_other_pool=is_other))
+        self._live = {
+            namespace: LiveCode(namespace, declared)
+            for namespace, declared in _by_namespace(self._declarations).items()
+        }
+        self._records = {namespace: Records(live) for namespace, live in self._live.items()}
+        self._refused = set[str]()  # the namespaces whose poll waits for the next periodic check
+        self._has_started = False
+        self._is_steady = False  # whether the worker has run for ``CHECK_INTERVAL_S``
+        self._has_code_changed = True  # whether code has started or stopped since the last check
+        self._needs_full_check = False  # whether no check has succeeded since such a change
+        self._is_checking = asyncio.Lock()
         # The queues whose schedules and limits this worker may store, because no running worker has newer code.
         self._current_queues: set[str] = set()
         self.held_queues: set[str] = set()
@@ -114,15 +102,16 @@ class DeploySync:
         If the cluster is full, return without waiting, because the worker must run tasks to free capacity.
         :meth:`keep_updated` tries the write again later.
         """
-        self._current_queues.clear()
         self.held_queues |= {
-            declaration.queue
-            for declaration in self._declarations
-            if declaration.limits and not declaration.record.external
+            declaration.queue for declaration in self._declarations if _needs_limits(declaration)
         }
         token = WAITS_FOR_CAPACITY.set(False)
         try:
-            await self._write(client)
+            if not self._has_started:
+                await self._poll(client)
+                self._has_started = True
+            self._has_code_changed = True
+            await self._check(client)
         except Overloaded as error:
             _log.warning("schedules and limits will be stored later: %s", error)
         except InvalidRequest:
@@ -138,7 +127,7 @@ class DeploySync:
                     if queue in self.held_queues:
                         _log.warning(
                             "newer code has configured %s without a limit that this code has. This worker stores"
-                            " its own within five minutes after that code has stopped",
+                            " its own once that code has stopped",
                             queue,
                         )
         finally:
@@ -147,16 +136,49 @@ class DeploySync:
             _log.error("not running %s until its limits are stored; see raftq check", queue)
 
     async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
-        """Periodically store each function's schedule, and its limits if needed, unless a worker runs newer code."""
+        """Store the declarations periodically, and whenever other code starts or stops."""
+        WAITS_FOR_CAPACITY.set(False)
+        is_due = asyncio.Event()
+        # In separate tasks, because this code would look dead if a slow check delayed the polls.
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_checking(client, is_due))
+            await self._keep_polling(client, clock, is_due)
+
+    async def _keep_polling(self, client: AsyncClient, clock: Clock, is_due: asyncio.Event) -> None:
+        checked_at_s = clock.monotonic()
         while True:
-            await clock.sleep(CHECK_INTERVAL_S)
+            await clock.sleep(POLL_S)
+            if not self._has_started:
+                checked_at_s = clock.monotonic()
+                continue
+            if is_periodic := clock.monotonic() >= checked_at_s + CHECK_INTERVAL_S:
+                checked_at_s, self._is_steady = clock.monotonic(), True
+                self._refused.clear()
+            with suppress(RaftqError):  # if the problem lasts, the worker's claims report it
+                await self._poll(client)
+            if is_periodic or self._has_code_changed:
+                is_due.set()
+
+    async def _keep_checking(self, client: AsyncClient, is_due: asyncio.Event) -> None:
+        while await is_due.wait():
+            is_due.clear()
             try:
-                await self._write(client)
+                await self._check(client)
             except InvalidRequest as error:
                 _log.warning("cannot update schedules and limits: %s", error)
             except RaftqError as error:
                 # Log only at debug level. If the problem lasts, the worker's claims fail too and report it.
                 _log.debug("cannot update schedules and limits: %s", error)
+
+    async def _poll(self, client: AsyncClient) -> None:
+        for namespace, live in self._live.items():
+            try:
+                if namespace not in self._refused and await live.poll(client):
+                    self._has_code_changed = True
+            except (PermissionDenied, InvalidRequest, TooLarge):
+                self._refused.add(namespace)
+            except Overloaded as error:
+                _log.debug("cannot announce this code in %s: %s", namespace, error)
 
     async def _check_log_format(self, client: AsyncClient) -> None:
         """Raise InvalidRequest if the code declares something for which the cluster is too old."""
@@ -176,275 +198,144 @@ class DeploySync:
                 " 'raftq cluster upgrade'"
             )
 
+    async def _check(self, client: AsyncClient) -> None:
+        """Store what is due. After a change of the running code, that is everything."""
+        async with self._is_checking:
+            has_code_changed, self._has_code_changed = self._has_code_changed, False
+            if has_code_changed:
+                self._needs_full_check = True
+                self._current_queues.clear()  # other code may have been current meanwhile
+            try:
+                await self._write(client)
+            except RaftqError as error:
+                # After an outage, try again at the next poll. Anything else can wait for the periodic check.
+                if error.retryable and not isinstance(error, Overloaded):
+                    self._has_code_changed |= has_code_changed
+                raise
+
     async def _write(self, client: AsyncClient) -> None:
         await calls_of(client).learn_limits()
         current = await self._update_records(
             client, {declaration: {} for declaration in self._declarations}
         )
-        await self._release_outdated(client, current)
+        outdated = [declaration for declaration in self._declarations if declaration not in current]
+        if with_limits := list(filter(_needs_limits, outdated)):
+            await hold_without_limits(client, with_limits, self.held_queues)
         await self._write_settings(client, current)
-        functions = [
-            self._functions[declaration.queue]
-            for declaration in current
-            if not declaration.is_limit
-        ]
+        functions = self._functions_of(current)
         await declare_schedules(client, functions)
         await delete_removed_schedules(
             client,
             [function for function in functions if function.queue not in self._current_queues],
         )
-        subscribers = [
-            self._functions[declaration.queue]
-            for declaration in current
-            if current[declaration].has_subscribed
-        ]
-        without_records = {
-            declaration.queue for declaration in current if current[declaration].versions is None
-        }
-        await declare_subscriptions(client, subscribers, maybe_outdated=without_records)
+        await self._write_subscriptions(client, current)
+        if self._needs_full_check:
+            await keep_messages(client, self._functions_of(outdated))
+            for namespace, program in self._programs.items():
+                await unsubscribe_deleted(client, self._live[namespace], program)
         self._current_queues = {declaration.queue for declaration in current}
+        self._needs_full_check = False
 
-    async def _release_outdated(self, client: AsyncClient, current: Records) -> None:
-        """Stop holding the queues that other code configures, once they have a value for each limit of this code.
-
-        A shared limit only has to exist. Otherwise newer code that changes it would stop this worker's functions.
-        """
-        held = self.held_queues
-        if outdated := [
-            declaration
-            for declaration in self._declarations
-            if declaration.queue in held and declaration not in current
-        ]:
-            rows = {row.pattern: row for row in await client.settings()}
-            for declaration in outdated:
-                needed = {"shared"} if declaration.is_limit else declaration.limits.keys()
-                if needed <= _values_of(rows, declaration.queue).keys():
-                    held.discard(declaration.queue)
-
-    async def _write_settings(self, client: AsyncClient, current: Records) -> None:
+    async def _write_settings(self, client: AsyncClient, current: Currents) -> None:
         """Write the queue settings of the current declarations where needed.
 
         That is in four cases: a declaration was not current at the previous check, its queue is held, one of its limits
         is missing from its stored settings, or one of those has to be removed.
         """
-        due = {
-            declaration: record.stored
-            for declaration, record in current.items()
-            if declaration.queue not in self._current_queues
-            or declaration.queue in self.held_queues
-            or declaration.limits.keys() - record.stored.keys()
-            or any(map(declaration.removes, record.stored))
-        }
+        due = {}
+        for declaration, found in current.items():
+            stored = {
+                name: value
+                for name, value in found.record.stored.items()
+                if not (declaration.removes(name) and found.is_needed(name))
+            }
+            if (
+                declaration.queue not in self._current_queues
+                or declaration.queue in self.held_queues
+                or declaration.limits.keys() - stored.keys()
+                or any(map(declaration.removes, stored))
+            ):
+                due[declaration] = stored
         if written := due and await write_settings(client, due, self.held_queues):
             await self._update_records(client, written)
 
-    async def _update_records(self, client: AsyncClient, written: Declared) -> Records:
-        """Call :func:`update_records` once for each app path, because different paths can be in different shards."""
-        by_path: dict[str, Declared] = {}
-        for declaration, settings in written.items():
-            by_path.setdefault(declaration.queue.rpartition("/")[0], {})[declaration] = settings
-        current: Records = {}
-        for path, declared in by_path.items():
+    async def _write_subscriptions(self, client: AsyncClient, current: Currents) -> None:
+        subscribers = {
+            declaration: found
+            for declaration, found in current.items()
+            if found.record.has_subscribed
+        }
+        by_queue = {declaration.queue: found for declaration, found in subscribers.items()}
+        await declare_subscriptions(
+            client,
+            self._functions_of(subscribers),
+            maybe_outdated=[queue for queue in by_queue if by_queue[queue].record.versions is None],
+            with_rivals=[queue for queue in by_queue if by_queue[queue].has_rival],
+        )
+
+    def _functions_of(self, declarations: Iterable[Declaration]) -> list[JobDefinition]:
+        return [
+            self._functions[declaration.queue]
+            for declaration in declarations
+            if not declaration.is_limit
+        ]
+
+    async def _update_records(self, client: AsyncClient, written: SettingsInCode) -> Currents:
+        """Update the records of each app separately, because different paths can be in different shards."""
+        current: Currents = {}
+        for namespace, declarations in _by_namespace(written).items():
+            declared = {declaration: written[declaration] for declaration in declarations}
             try:
-                current |= await update_records(client, path + FUNCTIONS_SUFFIX, declared)
+                records = self._records[namespace]
+                current |= await records.update(client, declared, is_steady=self._is_steady)
             except (PermissionDenied, InvalidRequest) as error:
-                # Without access to the records, the worker cannot find out which code is the newest. It assumes that
-                # its own code is, because otherwise its limits might never be stored. The first time, report that no
-                # settings are stored (``{}``), so that ``_write_settings`` writes them. After that, report them all as
-                # stored, so that only missing ones are written. The same goes for the limits of another app.
-                is_first = any(
-                    declaration.queue not in self._current_queues and not declaration.is_limit
-                    for declaration in declared
-                )
-                if is_first and not any(declared.values()):
-                    warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
-                current |= {
-                    declaration: FunctionRecord(
-                        stored={} if is_first else declaration.settings,
-                        has_subscribed=declaration.record.has_subscribed
-                        or (is_first and not declaration.is_limit),
-                    )
-                    for declaration in declared
-                }
+                current |= self._assume_current(namespace, declared, error)
         return current
 
+    def _assume_current(
+        self, namespace: str, declared: SettingsInCode, error: RaftqError
+    ) -> Currents:
+        """Make up the records to which the worker has no access. Otherwise its limits might never be stored.
 
-async def update_records(client: AsyncClient, namespace: str, written: Declared) -> Records:
-    """Update the records of functions in one namespace.
-
-    ``written`` maps each function to the queue settings that this worker has just stored.
-
-    Return the records of those that this worker may configure, because it runs their current code version.
-    """
-    for _ in range(MAX_TRIES):
-        current_functions, change = await _plan_updates(client, namespace, written)
-        try:
-            if change.doc_inserts or change.doc_changes:
-                await client.modify(doc_inserts=change.doc_inserts, doc_changes=change.doc_changes)
-        except DependencyError:
-            # Another worker has written one of the records since it was read, so pause and try again.
-            await asyncio.sleep(RETRY_PAUSE_S)
-            continue
-        except Overloaded as error:
-            _log.warning("the records of %s will be stored later: %s", namespace, error)
-        break
-    # If the records are not written, the next periodic check tries again. The limits must not wait for that.
-    return current_functions
-
-
-async def _plan_updates(
-    client: AsyncClient, namespace: str, written: Declared
-) -> tuple[Records, Modification]:
-    """Read the functions' records, and work out how to update them.
-
-    Return a pair: the result for :func:`update_records`, and the modification that updates the records.
-    """
-    now_ms = await client.time()
-    by_id = {record_id(declaration.key): declaration for declaration in written}
-    docs = {doc.id: doc for doc in await client.docs.list(namespace, id=by_id)}
-    current_functions = {}
-    inserts = []
-    changes = []
-    for id_, declaration in by_id.items():
-        doc = docs.get(id_)
-        record = _decode_doc(doc)
-        is_stub = declaration.record.external
-        if is_stub and doc is not None and not record.external:
-            continue
-        rivals = record.versions if record.external == is_stub else None
-        versions = (rivals or NO_VERSIONS).after_check(declaration.digest, now_ms)
-        stored = record.stored | written[declaration]
-        stored = {name: value for name, value in stored.items() if value is not None}
-        record = replace(record, versions=versions, stored=stored)
-        if versions.current == declaration.digest:
-            record = current_functions[declaration] = declaration.replacing(record)
-        value = msgspec.to_builtins(record)
-        if doc is None:
-            inserts.append(DocInsert(namespace, key=declaration.key, value=value, id=id_))
-        elif record != _decode_doc(doc):
-            unknown = _unknown_fields(doc.value, FunctionRecord)
-            if isinstance(doc.value, dict):
-                value["versions"] |= _unknown_fields(doc.value.get("versions"), CodeVersions)
-            changes.append(doc.change(value=value | unknown))
-    return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)
+        The first time, report that no settings are stored, so that they are written. After that, report them all as
+        stored, so that only missing ones are written. The same goes for the limits of another app.
+        """
+        is_first = any(
+            declaration.queue not in self._current_queues and not declaration.is_limit
+            for declaration in declared
+        )
+        if is_first and not any(declared.values()):
+            pattern = namespace.removesuffix(FUNCTIONS_SUFFIX) + "/*"
+            warn_about_retention(error, pattern, DEFAULT_HISTORY_MS)
+        return {
+            declaration: Current(
+                FunctionRecord(
+                    stored={} if is_first else declaration.settings,
+                    has_subscribed=declaration.record.has_subscribed
+                    or (is_first and not declaration.is_limit),
+                )
+            )
+            for declaration in declared
+        }
 
 
-def _unknown_fields(value: object, struct: type[msgspec.Struct]) -> dict[str, Any]:
-    fields = value.items() if isinstance(value, dict) else ()
-    return {name: field for name, field in fields if name not in struct.__struct_fields__}
+def _by_namespace(declarations: Iterable[Declaration]) -> dict[str, list[Declaration]]:
+    grouped = defaultdict[str, list[Declaration]](list)
+    for declaration in declarations:
+        grouped[namespace_of(declaration.queue)].append(declaration)
+    return grouped
 
 
-def _decode_doc(doc: Doc | None) -> FunctionRecord:
-    """Decode a function's record. If the doc is missing or invalid, return a record with default values."""
-    with suppress(msgspec.ValidationError):  # other programs can write invalid docs
-        if doc is not None:
-            return msgspec.convert(doc.value, FunctionRecord)
-    return FunctionRecord()
+def _programs_of(functions: Iterable[JobDefinition], pools: Collection[str]) -> dict[str, Program]:
+    """Return the program in each namespace of records."""
+    grouped = defaultdict[str, list[JobDefinition]](list)
+    for function in functions:
+        grouped[namespace_of(function.queue)].append(function)
+    return {namespace: Program(found, pools) for namespace, found in grouped.items()}
 
 
-async def write_settings(client: AsyncClient, declared: Declared, held: set[str]) -> Declared:
-    """Store the settings that the code declares, and return the newly stored or removed ones.
-
-    Add a queue to ``held`` if there is no room for its limits, and otherwise remove it.
-
-    ``declared`` maps each declaration to the settings that workers have stored for it. If an operator has changed
-    one of these settings, the operator's value is kept. Settings that the code does not declare are kept too,
-    unless ``Declaration.removes`` them. Both cases cause a warning.
-
-    Raises:
-        PermissionDenied: a function declares limits, but the client's access token does not allow reading or changing
-            the queue settings.
-    """
-    try:
-        rows = {row.pattern: row for row in await client.settings()}
-    except PermissionDenied as error:
-        if any(declaration.limits for declaration in declared):
-            raise
-        for declaration in declared:
-            if (history_ms := declaration.record.history_ms) is not None:
-                warn_about_retention(error, declaration.queue, history_ms)
-        return {}
-    written = {}
-    for declaration in sorted(declared, key=lambda declaration: not declaration.is_limit):
-        queue, stored = declaration.queue, declared[declaration]
-        if declaration.limits.get("uses") in held:
-            held.add(queue)
-            continue
-        if queue not in rows and any(row.uses == queue for row in rows.values()):
-            held.discard(queue)  # a limit in use exists, so the token only may not read it
-            continue
-        members = [
-            declaration.queue for declaration in declared if declaration.limits.get("uses") == queue
-        ]
-        try:
-            changes = await _write_settings_of(client, declaration, stored, rows, members)
-        except Overloaded as error:
-            _log.warning("cannot store the limits of %s: %s", queue, error)
-            held.add(queue)
-            continue
-        held.discard(queue)
-        if stored | changes != stored:
-            written[declaration] = changes
-    return written
-
-
-async def _write_settings_of(
-    client: AsyncClient,
-    declaration: Declaration,
-    stored: dict[str, Any],
-    rows: dict[str, Settings],
-    members: list[str],
-) -> dict[str, Any]:
-    """Write the settings that have changed in the code, or that the queue does not have yet. Then remove the old ones.
-
-    ``members`` are the queues that use the declaration, if it is a shared limit. Return the changes to ``stored``.
-    """
-    queue = declaration.queue
-    current = _values_of(rows, queue)
-    dropped = {name: stored[name] for name in stored if declaration.removes(name)}
-    kept = {name: stored[name] for name in stored if name not in dropped}
-    _warn_about_overrides(queue, kept, current)
-    wanted = declaration.settings
-    for name in kept.keys() & current.keys():
-        del wanted[name]
-    history_ms = wanted.pop("history_ms", None)
-    if any(current.get(name) != value for name, value in wanted.items()):
-        await _write_limits(client, queue, _as_keywords(wanted), members)
-    if history_ms is not None and await write_retention(client, rows.values(), queue, history_ms):
-        wanted["history_ms"] = history_ms
-    remaining = await _remove_settings(client, queue, dropped, current)
-    # Skip an ``external=True`` function, because the program that implements it may have stored other settings.
-    if not declaration.record.external:
-        _warn_about_extra_settings(declaration, remaining)
-    return wanted | dict.fromkeys(dropped)
-
-
-async def _remove_settings(
-    client: AsyncClient, queue: str, dropped: dict[str, Any], current: dict[str, Any]
-) -> dict[str, Any]:
-    """Remove the settings that the code has dropped, unless an operator has changed them. Return those that remain."""
-    if unchanged := {name: value for name, value in dropped.items() if current.get(name) == value}:
-        removals: dict[str, Any] = dict.fromkeys(unchanged)
-        with suppress(PermissionDenied):
-            await client.configure(queue, **removals)
-            _log.info("%s: removed %s, which its code no longer has", queue, _as_options(unchanged))
-            return {name: value for name, value in current.items() if name not in unchanged}
-    return current
-
-
-def _values_of(rows: dict[str, Settings], queue: str) -> dict[str, Any]:
-    """Return the settings of exactly this queue, by name."""
-    row = rows.get(queue, Settings(pattern=queue))
-    return {name: value for name, value in asdict(row).items() if value is not UNSET}
-
-
-async def _write_limits(
-    client: AsyncClient, queue: str, limits: dict[str, Any], members: list[str]
-) -> None:
-    try:
-        await client.configure(queue, **limits)
-    except PermissionDenied as error:
-        raise PermissionDenied(_permission_hint(queue, limits, members), code=error.code) from error
+def _needs_limits(declaration: Declaration) -> bool:
+    return bool(declaration.limits) and not declaration.record.external
 
 
 def _warn_about_ignored_stub(function: JobDefinition) -> None:
@@ -452,60 +343,7 @@ def _warn_about_ignored_stub(function: JobDefinition) -> None:
     if config.is_external and (config.schedule or config.limits() or config.topics):
         _log.warning(
             "%s: the schedule, limits and topics of this stub are not stored, because other code declares the function."
-            " If that code is gone, delete its record: raftq doc rm %s %s",
+            " If that code is gone, delete its record: %s",
             function.queue,
-            function.queue.rpartition("/")[0] + FUNCTIONS_SUFFIX,
-            record_id(function.name),
+            command_line("raftq doc rm", namespace_of(function.queue), record_id(function.name)),
         )
-
-
-def _warn_about_overrides(queue: str, stored: dict[str, Any], current: dict[str, Any]) -> None:
-    if in_code := {
-        name: value for name, value in stored.items() if current.get(name, value) != value
-    }:
-        _log.warning(
-            "%s keeps an operator's setting, which differs from its code: %s. To return to the code's: %s",
-            queue,
-            _as_options(_as_keywords({name: current[name] for name in in_code})),
-            _set_command(queue, _as_keywords(in_code)),
-        )
-
-
-def _as_keywords(limits: dict[str, Any]) -> dict[str, Any]:
-    """Return settings as the arguments of ``configure`` and of ``raftq queues set``."""
-    return {
-        name.removesuffix("_ms"): f"{value}ms" if name.endswith("_ms") else value
-        for name, value in limits.items()
-    }
-
-
-def _warn_about_extra_settings(declaration: Declaration, current: dict[str, Any]) -> None:
-    extra = {
-        name.removesuffix("_ms"): reset
-        for name, reset in _RESETS.items()
-        if current.get(name, reset) != reset and name not in declaration.settings
-    }
-    if extra:
-        text = (
-            "%s has a setting that its code does not have. If older code has set it, remove it: %s"
-        )
-        _log.warning(text, declaration.queue, _set_command(declaration.queue, extra))
-
-
-def _permission_hint(queue: str, limits: dict[str, Any], members: list[str]) -> str:
-    commands = [
-        _set_command(queue, limits),
-        *[_set_command(member, {"uses": queue}) for member in members],
-    ]
-    return (
-        f"the token of this worker may not set the limits of {queue}. Ask an administrator"
-        f" to set them once: {' && '.join(commands)}. To see them, the worker needs the read permission"
-    )
-
-
-def _set_command(queue: str, limits: dict[str, Any]) -> str:
-    return f"raftq queues set {queue} {_as_options(limits)}"
-
-
-def _as_options(limits: dict[str, Any]) -> str:
-    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in limits.items())

@@ -1,41 +1,50 @@
 """Store the subscriptions that ``on=`` declares, and end those that only earlier code has declared.
 
-A subscription that an operator or a program has made is left alone. So is that of a function that no longer exists.
+The nodes *hold* a subscription before they end it, so a rollback gets the messages that were published meanwhile. A
+subscription that an operator or a program has made is left alone.
 """
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import PermissionDenied
 from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.jobs.deploys.live_code import LiveCode
+from raftq.jobs.deploys.origins import Program
+from raftq.jobs.deploys.records import read_records, record_in
+from raftq.safe_text.command_line import command_line
+from raftq.wire.names import FUNCTIONS_SUFFIX
 from raftq.wire.subscriptions import Subscription
+
+HOLDING_FORMAT: Final = 3  # the log format of the node's feature ``HELD_SUBSCRIPTIONS``
 
 _log: Final = logging.getLogger("raftq.worker")
 
 
 async def declare_subscriptions(
-    client: AsyncClient, functions: Collection[JobDefinition], maybe_outdated: Collection[str] = ()
+    client: AsyncClient,
+    functions: Collection[JobDefinition],
+    maybe_outdated: Collection[str] = (),
+    with_rivals: Collection[str] = (),
 ) -> None:
     """Make the subscriptions of these functions match their code.
 
-    The queues in ``maybe_outdated`` lose no subscription, because newer code that needs it would miss messages.
+    The queues in ``maybe_outdated`` lose no subscription, because newer code that needs it would miss messages. Those
+    in ``with_rivals``, whose older code still runs, lose one only if the nodes can hold it.
 
     Raises:
         PermissionDenied: the token may not subscribe a function.
     """
     wanted = {function.queue: spec_of(function).config.topics for function in functions}
-    stored: dict[tuple[str, str], Subscription] = {}
-    for path in dict.fromkeys(function.app.path for function in functions):
-        with suppress(PermissionDenied):
-            found = await client.subscriptions.list(path or "/")
-            stored |= {
-                (subscription.topic, subscription.queue): subscription
-                for subscription in found
-                if subscription.queue in wanted
-            }
+    found = await _list(client, (function.app.path for function in functions))
+    stored = {
+        (subscription.topic, subscription.queue): subscription
+        for subscription in found
+        if subscription.queue in wanted
+    }
     for queue, topics in wanted.items():
         for topic in topics:
             if (topic, queue) not in stored:
@@ -45,8 +54,68 @@ async def declare_subscriptions(
             continue
         if queue in maybe_outdated:
             _log.warning(
-                "%s has a subscription that this code lacks. If no code needs it: raftq topics unsubscribe %s %s",
-                queue, topic, queue,
-            )  # fmt: skip
-        else:
-            await client.subscriptions.delete(topic, queue)
+                "%s has a subscription that this code lacks. If no code needs it: %s",
+                queue,
+                command_line("raftq topics unsubscribe", topic, queue),
+            )
+        elif queue not in with_rivals or await _can_hold(client):
+            await _end(client, subscription)
+
+
+async def keep_messages(client: AsyncClient, functions: Collection[JobDefinition]) -> None:
+    """Have the nodes keep the messages for functions whose code is not current yet.
+
+    If the nodes cannot hold a subscription, subscribe: a copy for outdated code is better than a lost message.
+    """
+    subscriptions = [
+        (topic, function.queue)
+        for function in functions
+        if not spec_of(function).config.is_external
+        for topic in spec_of(function).config.topics
+    ]
+    held = bool(subscriptions) and await _can_hold(client)
+    for topic, queue in subscriptions:
+        with suppress(PermissionDenied):  # this code reports that once it is current
+            await client.subscriptions.add(topic, queue, in_code=True, held=held)
+
+
+async def unsubscribe_deleted(client: AsyncClient, live: LiveCode, program: Program) -> None:
+    """End the subscriptions of the functions that were deleted from a program, unless running code still has them."""
+    path = live.namespace.removesuffix(FUNCTIONS_SUFFIX)
+    missing: list[tuple[str, Subscription]] = []
+    for subscription in await _list(client, [path]):
+        parent, _, name = subscription.queue.rpartition("/")
+        if subscription.in_code and parent == path and name not in program.names:
+            missing.append((name, subscription))
+    if not missing:
+        return
+    with suppress(PermissionDenied):
+        docs = await read_records(client, live.namespace, [name for name, _ in missing])
+        running = {
+            key
+            for code in await live.running(client)
+            for key, declared in code.items()
+            if declared.implemented
+        }
+        for name, subscription in missing:
+            origin = record_in(docs.get(name)).origin
+            if name not in running and origin is not None and program.has_deleted(origin):
+                await _end(client, subscription)
+
+
+async def _end(client: AsyncClient, subscription: Subscription) -> None:
+    topic, queue = subscription.topic, subscription.queue
+    if await client.subscriptions.delete(topic, queue):
+        _log.info("%s: unsubscribed from %s, which its code no longer has", queue, topic)
+
+
+async def _list(client: AsyncClient, paths: Iterable[str]) -> list[Subscription]:
+    found: list[Subscription] = []
+    for path in dict.fromkeys(paths):
+        with suppress(PermissionDenied):
+            found += await client.subscriptions.list(path or "/")
+    return found
+
+
+async def _can_hold(client: AsyncClient) -> bool:
+    return (await client.cluster.status()).log_format >= HOLDING_FORMAT

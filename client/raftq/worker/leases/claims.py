@@ -41,7 +41,7 @@ class Claims:
         self._batch_queues = batch_queues
         self._client = client
         self._lease_s = lease_s
-        self._wait_s = wait_s
+        self.wait_s = wait_s
         self._unresolved: _Claim | None = None
 
     async def claim(
@@ -60,7 +60,7 @@ class Claims:
         """
         if not queues:
             await self._client.time()
-            await self._client.clock.sleep(self._wait_s)
+            await self._client.clock.sleep(self.wait_s)
             return []
         claim, self._unresolved = self._unresolved, None
         if claim is None or not set(claim.queues) <= set(queues):
@@ -69,7 +69,7 @@ class Claims:
             return await self._client.claim(
                 *claim.queues,
                 lease=self._lease_s,
-                wait=RETRY_WAIT_S if claim.key else READY_WAIT_S if ready else self._wait_s,
+                wait=RETRY_WAIT_S if claim.key else READY_WAIT_S if ready else self.wait_s,
                 limit=claim.limit,
                 batch_queues=[queue for queue in self._batch_queues if queue in claim.queues],
                 idempotency_key=claim.key,

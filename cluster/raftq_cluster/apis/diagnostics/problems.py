@@ -7,7 +7,8 @@ node also writes an empty entry, to test whether the log still commits.
 ``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, full memory and disks from
 ``capacity_problems``, failing tasks from ``task_problems``, and stuck workflows from ``workflow_problems`` and
 ``held_slots``. ``stalled_workers`` finds hung tasks, and ``outcome_problems`` finds work that does not get done for any
-other reason. ``limit_problems`` examines shared limits. The rest of this module finds the problems of queues.
+other reason. ``limit_problems`` examines shared limits, and ``deploy_problems`` blocked rollbacks. The rest of this
+module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -22,6 +23,7 @@ from raftq.wire.names import SCHEDULES_SUFFIX, role_of
 from raftq.wire.worker_names import place_of
 from raftq_cluster.apis.diagnostics import stalled_workers
 from raftq_cluster.apis.diagnostics.capacity_problems import capacity_problems
+from raftq_cluster.apis.diagnostics.deploy_problems import deploy_problems
 from raftq_cluster.apis.diagnostics.held_slots import held_slot_problems
 from raftq_cluster.apis.diagnostics.limit_problems import limit_problems
 from raftq_cluster.apis.diagnostics.local_reads import read
@@ -88,12 +90,8 @@ async def find_problems(
     queues = [
         queue for queue in answer.value if not only or queue.name in only or queue.uses in only
     ]
-    workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if queue.claimable]
-    expecting = _expecting_workers(claimable, workers)
-    unserved = await unserved_queues(service, expecting, workers, now_ms)
-    unpolled = _unpolled_functions(status, claimable, workers, now_ms)
-    unpolled = [queue for queue in unpolled if not _has_recent_claims(service, queue)]
+    unserved, unpolled = await _without_workers(service, status, claimable, now_ms)
     active = [queue for queue in queues if _is_active(queue)]
     maybe_late = [queue for queue in active if queue not in unserved and queue not in unpolled]
     stuck, explained = await workflow_problems(service, now_ms, only)
@@ -110,6 +108,7 @@ async def find_problems(
         *await limit_problems(service, queues, now_ms),
         *stuck,
         *of_topics,
+        *await deploy_problems(service, now_ms, only),
         *await held_slot_problems(service, answer.value, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
@@ -141,6 +140,17 @@ def urgency(problem: Problem) -> tuple[int, int]:
     severities = (*SEVERITIES, problem.severity)
     kinds = (*get_args(ProblemKind), problem.kind)
     return severities.index(problem.severity), kinds.index(problem.kind)
+
+
+async def _without_workers(
+    service: ServiceApi, status: Status, claimable: Sequence[QueueStats], now_ms: int
+) -> tuple[Mapping[QueueStats, WorkerStatus], list[QueueStats]]:
+    """Return the queues whose workers are gone, each with its last one, and the queues without any known worker."""
+    workers = [worker for _, worker in service.workers()]
+    expecting = _expecting_workers(claimable, workers)
+    unserved = await unserved_queues(service, expecting, workers, now_ms)
+    unpolled = _unpolled_functions(status, claimable, workers, now_ms)
+    return unserved, [queue for queue in unpolled if not _has_recent_claims(service, queue)]
 
 
 def _expecting_workers(

@@ -16,7 +16,7 @@ const target = ({ kind, queue: name, error }) => {
   if (kind === 'schedule_overdue') return [schedulesPage({ path: appOf(name) }), 'View schedules']
   if (kind === 'schedule_skipping') return [schedulesPage({ path: name }), 'View schedules']
   if (['topic_blocked', 'subscription_unused'].includes(kind)) return ['topics.html', 'View topics']
-  if (kind === 'no_worker') return ['workers.html', 'View workers']
+  if (['no_worker', 'rollback_blocked'].includes(kind)) return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
   if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']
   return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']

@@ -1,6 +1,7 @@
 """What workers store for ``app.limit``, ``uses=`` and ``on=``, as one version of the code follows another."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 import pytest_asyncio
@@ -13,13 +14,13 @@ from raftq import InvalidRequest, Overloaded, PermissionDenied
 from raftq.client.sync_client import bridge_of
 from raftq.jobs.definition import spec_of
 from raftq.jobs.deploys.declarations import (
-    MAX_MISSED_PROBES,
     declaration_of,
     declaration_of_limit,
     digest_of,
 )
-from raftq.jobs.deploys.deploy_sync import CHECK_INTERVAL_S, write_settings
+from raftq.jobs.deploys.queue_settings import write_settings
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.wire.live_code import KEY_END, KEY_START
 from raftq.wire.queue_settings import Settings
 from raftq.worker.worker import control_of
 
@@ -62,18 +63,17 @@ def code(*, on=None, **limit):
     return app
 
 
-async def start(client, app):
+async def start(client, app, *, is_alone=True):
     """Do what a worker does before its first claim, and return the queues that it holds."""
+    with suppress(PermissionDenied):
+        docs = await client.docs.list(
+            "/market/raftq-functions", key_start=KEY_START, key_end=KEY_END
+        )
+        if docs and is_alone:
+            await client.modify(doc_deletes=docs)
     control = control_of(app.worker(client=client))
     await control.on_start(client)
     return control.held_queues
-
-
-async def take_over(client, app):
-    """Run code that counts as older, until no other has answered its probes."""
-    for _ in range(MAX_MISSED_PROBES + 1):
-        await start(client, app)
-        client.clock.jump(round(CHECK_INTERVAL_S * 1_000))
 
 
 async def settings(client):
@@ -91,7 +91,7 @@ async def topics(client):
 async def test_newest_code_replaces_options_of_limit(client):
     await start(client, code(rate="5/s", burst=2))
     await start(client, code(max_running=3))
-    assert await start(client, code(rate="5/s", burst=2)) == set()
+    assert await start(client, code(rate="5/s", burst=2), is_alone=False) == set()
     assert await settings(client) == {
         LIMIT: {"shared": True, "max_running": 3},
         REFUND: {"uses": LIMIT},
@@ -108,14 +108,14 @@ async def test_operators_value_of_limit_survives_deploys(client, caplog):
 
 async def test_code_without_uses_takes_queue_out_of_limit(client):
     await start(client, code(rate="5/s"))
-    await take_over(client, code())
+    await start(client, code())
     assert REFUND not in await settings(client)
 
 
 async def test_rollback_to_code_with_uses_says_why_it_waits(client, caplog):
     await start(client, code(rate="5/s"))
     await start(client, code(on=PAID))
-    assert await start(client, code(rate="5/s")) == {REFUND}
+    assert await start(client, code(rate="5/s"), is_alone=False) == {REFUND}
     assert f"newer code has configured {REFUND}" in caplog.text
 
 
@@ -182,9 +182,9 @@ def write_settings_with(client, held):
 async def test_only_current_code_changes_subscriptions(client):
     await start(client, code(on=PAID))
     await start(client, code(on=SHIPPED))
-    await start(client, code(on=PAID))
+    await start(client, code(on=PAID), is_alone=False)
     assert await topics(client) == [SHIPPED]
-    await take_over(client, code())
+    await start(client, code())
     assert await topics(client) == []
 
 
@@ -194,6 +194,13 @@ async def test_worker_without_access_to_records_ends_no_subscription(client, clu
     await start(client, code())  # it may be the older code
     assert await topics(client) == [PAID]
     assert f"raftq topics unsubscribe {PAID} {REFUND}" in caplog.text
+
+
+async def test_worker_quotes_stored_names_in_suggested_command(client, cluster, caplog):
+    await client.subscriptions.add("/x/raftq-topics/a;touch${IFS}b", REFUND, in_code=True)
+    cluster.refusals["docs"] = PermissionDenied("no")
+    await start(client, code())
+    assert f"unsubscribe '/x/raftq-topics/a;touch${{IFS}}b' {REFUND}" in caplog.text
 
 
 async def test_code_keeps_subscription_of_operator(client):
@@ -217,9 +224,10 @@ async def test_worker_stops_until_cluster_is_upgraded(client, cluster, options, 
     assert "claim" not in cluster.verbs
 
 
-async def test_worker_without_limits_and_topics_asks_nothing_about_them(client, cluster):
+async def test_worker_without_limits_and_topics_writes_nothing_about_them(client, cluster):
     await start(client, code())
-    assert cluster.verbs == ["cluster", "time", "docs", "modify", "settings", "schedules"]
+    assert cluster.verbs.count("subscriptions") == 1  # for those of deleted functions
+    assert not {"configure", "subscribe", "unsubscribe"}.intersection(cluster.verbs)
 
 
 async def test_digest_of_function_without_new_options_is_that_of_first_release():

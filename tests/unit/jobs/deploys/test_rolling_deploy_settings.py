@@ -11,9 +11,9 @@ from tests.support.client.workers import serving
 
 import raftq
 from raftq import AsyncClient, Overloaded
-from raftq.jobs.deploys import deploy_sync
-from raftq.jobs.deploys.declarations import CodeVersions
+from raftq.jobs.deploys import records
 from raftq.jobs.deploys.in_code import send
+from raftq.jobs.deploys.versions import Check, CodeVersions
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.wire.queue_settings import Settings
@@ -193,14 +193,14 @@ async def test_worker_corrects_late_write_of_older_code(client):
 
 def test_seen_code_prefers_most_recently_seen_version() -> None:
     seen = CodeVersions(seen=("a", "b"), current="a")
-    assert seen.after_check("b", 0) == CodeVersions(seen=("a", "b"), current="b")
-    assert seen.after_check("c", 0).current == "c"
+    assert seen.after(Check(digest="b", now_ms=0)).current == "b"
+    assert seen.after(Check(digest="c", now_ms=0)).current == "c"
 
 
 def test_seen_code_counts_simultaneous_checks_once() -> None:
     seen = CodeVersions(seen=("a", "b"), current="b")
     for _ in range(100):
-        seen = seen.after_check("a", 1_000_000)
+        seen = seen.after(Check(digest="a", now_ms=1_000_000))
     assert seen.current == "b"
 
 
@@ -250,7 +250,7 @@ async def test_worker_holds_back_function_until_its_limits_are_stored(client, ca
 @pytest.mark.asyncio
 @pytest.mark.parametrize("error", [Overloaded("no room"), raftq.DependencyError()])
 async def test_worker_stores_limits_although_it_cannot_write_the_record(client, error, monkeypatch):
-    monkeypatch.setattr(deploy_sync, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(records, "RETRY_PAUSE_S", 0)
     with mock.patch.object(client, "modify", side_effect=error):
         assert (await start(client, max_running=1)).max_running == 1
 
@@ -258,7 +258,7 @@ async def test_worker_stores_limits_although_it_cannot_write_the_record(client, 
 @pytest.mark.asyncio
 async def test_worker_with_older_code_holds_back_function_that_has_no_limits_yet(client):
     with mock.patch.object(client, "configure", side_effect=Overloaded("no room")):
-        await start(client, max_running=1)
+        await control_of(limited_worker(client, [], max_running=1)).on_start(client)
         await start(client, max_running=2)
     runs = []
     await enqueue_both(client)

@@ -1,0 +1,81 @@
+"""A subscriber that is deleted from the code gets no more copies. That of other code keeps its subscription."""
+
+import asyncio
+
+import pytest
+import pytest_asyncio
+from tests.support.client.releases import PAID, TAKEOVER_S, fleet_in_memory
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
+
+MAIL = {"mail": {"on": PAID}}
+COMMON = {"cleanup": {"module": "common"}}
+
+
+@pytest_asyncio.fixture
+async def fleet():
+    async with fleet_in_memory() as fleet:
+        yield fleet
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (MAIL | {"sync": {}}, {"sync": {}}),
+        (MAIL | {"sync": {}}, {"sync": {}, "other": {"module": "other"}}),
+        (MAIL | COMMON, COMMON),
+    ],
+)
+async def test_deleted_subscriber_gets_its_messages_only_after_rollback(fleet, old, new):
+    before = await fleet.start(fleet.release(**old))
+    after = await fleet.start(fleet.release(**new))
+    await fleet.publish_for(90, every_s=10)
+    assert fleet.missed("mail") == []
+    await before.stop()
+    await asyncio.sleep(TAKEOVER_S)
+    await fleet.publish_for(10)
+    assert await fleet.client.tasks("/shop/mail") == []
+    await after.stop()
+    await fleet.start(fleet.release(**old))
+    await fleet.publish_for(3)
+    assert fleet.missed("mail") == []
+
+
+@pytest.mark.parametrize(
+    ("functions", "module", "other", "options"),
+    [
+        pytest.param(MAIL | {"a": {}}, "shop", {"b": {}}, {}, id="another program"),
+        pytest.param(MAIL | COMMON, "billing", {"b": {}} | COMMON, {}, id="the same library"),
+        pytest.param(MAIL | {"a": {}}, "shop", {"a": {}}, {"only": ["a"]}, id="only"),
+        pytest.param(
+            MAIL | {"a": {}}, "shop", {"mail": {"external": True}, "a": {}}, {}, id="stub"
+        ),
+        pytest.param(
+            MAIL | {"a": {}}, "shop", {"a": {"pool": "gpu"}}, {"pools": ["gpu"]}, id="another pool"
+        ),
+    ],
+)
+async def test_subscriber_without_worker_keeps_subscription_beside_other_code(
+    fleet, functions, module, other, options
+):
+    await (await fleet.start(fleet.release(**functions))).stop()
+    await fleet.start(fleet.release(module, **other), **options)
+    await asyncio.sleep(130)
+    assert await fleet.subscribers() == ["mail"]
+
+
+async def test_deleted_subscriber_ends_although_its_pool_is_gone(fleet):
+    old = fleet.release(mail={"on": PAID, "pool": "gpu"}, sync={})
+    for pool in ("default", "gpu"):
+        await (await fleet.start(old, pools=[pool])).stop()
+    await fleet.start(fleet.release(sync={}))
+    await asyncio.sleep(TAKEOVER_S)
+    assert await fleet.subscribers() == []
+
+
+async def test_deleted_function_keeps_subscription_of_operator(fleet):
+    await fleet.client.subscriptions.add(PAID, "/shop/mail")
+    await (await fleet.start(fleet.release(**MAIL, sync={}))).stop()
+    await fleet.start(fleet.release(sync={}))
+    await asyncio.sleep(TAKEOVER_S)
+    assert await fleet.subscribers() == ["mail"]
