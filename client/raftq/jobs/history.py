@@ -47,7 +47,7 @@ async def write_retention(
     jobs anyway.
     """
     try:
-        if _retention_ms(rows, queue) not in (None, history_ms):
+        if retention_ms_of(rows, queue) not in (None, history_ms):
             await client.configure(queue, history=history_ms / 1_000)
     except (PermissionDenied, Overloaded) as error:
         warn_about_retention(error, queue, history_ms)
@@ -65,7 +65,7 @@ def warn_about_retention(error: RaftqError, pattern: str, retention_ms: int) -> 
     )
 
 
-def _retention_ms(rows: Iterable[Settings], queue: str) -> int | None:
+def retention_ms_of(rows: Iterable[Settings], queue: str) -> int | None:
     """Return the history retention that the settings in ``rows`` give a queue, or None.
 
     The most specific pattern wins.

@@ -253,7 +253,7 @@ _ALL: Final = (
         "POST",
         "/v1/rerun",
         jobs.RerunRequest,
-        jobs.NewJobReply,
+        jobs.RerunReply,
         "Enqueue a new job like one that has ended",
         (*_WRITE_ERRORS, "dependency", "task_not_found", "store_full", "value_damaged"),
     ),

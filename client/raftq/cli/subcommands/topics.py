@@ -17,6 +17,7 @@ _SUBCOMMANDS: Final = {
     "Change": {
         "subscribe": Entry("topics:subscribe", "Copy the messages of a topic to a queue"),
         "unsubscribe": Entry("topics:unsubscribe", "Stop copying them"),
+        "replay": Entry("topic_replay", "Copy earlier messages to one subscriber"),
     }
 }
 _NAMES: Final = "/shop/raftq-topics/paid /mail/receipt"

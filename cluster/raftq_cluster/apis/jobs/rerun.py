@@ -1,38 +1,53 @@
 """Carry out the verb ``rerun``: enqueue a copy of an ended job, from its task or from its record in the history.
 
-All reads and writes use the client's own permissions.
+The job is read and its copy is written with the client's own permissions.
 
 A retry with the same idempotency key gets the outcome of the first attempt, even if the original job has since changed
 or been deleted. That works because a retry is recognized by a hash of the request, not by a hash of the copied job.
+
+With ``to``, the job is a topic's message, and the copy is the one that the relay would make for that subscriber. A
+replay of many messages may be repeated long after its idempotency keys have expired. So the copy's id is derived from
+the key, and the request does nothing if the subscriber has a task or a record with that id.
 """
 
+from hashlib import blake2b
 from typing import Final
 
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.history import Record, SearchRequest
 from raftq.wire.job_header import ARGUMENT_FIELDS, only_fields, raw_header
-from raftq.wire.names import is_done_queue
+from raftq.wire.names import is_done_queue, queues_of
 from raftq_cluster.apis.jobs import rules
 from raftq_cluster.apis.kinds import Call
+from raftq_cluster.core.field_types import headers_of, job_header_of
+from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.permissions import INSERT, READ
+from raftq_cluster.core.stored_value import loaded
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.checks.names import check_id
+from raftq_cluster.service.checks.names import check_id, check_queue
 from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.jobs import fields_of
 from raftq_cluster.service.protocol.long_replies import compute
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.topics.delivery import fields_of_copy
+from raftq_cluster.service.topics.stored import check_subscription
 
+_ID_BYTES: Final = 16
 _HAS_JOBS: Final = "its arguments include other jobs"
 
 
 async def rerun(
     call: Call, client: ServiceApi, request: api.RerunRequest
-) -> tuple[int, api.NewJobReply]:
+) -> tuple[int, api.RerunReply]:
     """Enqueue a copy of the ended job ``request.id``, or raise ``Refusal``."""
     check_id(request.id)
+    if request.to:
+        return await _copy_to_subscriber(call, client, request, request.to)
     refusal = source = None
     try:
         source, insert = await _source_and_insert(call, client, request)
@@ -47,7 +62,7 @@ async def rerun(
     document.claimant = request.claimant
     if request.dry_run:
         index, reply = await call(client, "modify", replace(document, dry_run=True))
-        return index, api.NewJobReply(id="", queue=reply.inserted[0].queue)
+        return index, api.RerunReply(id="", queue=reply.inserted[0].queue)
     modify = requests.modify_of(client, replace(document, idempotency_key=request.idempotency_key))
     if source is not None and source.scheduled_at:
         modify = requests.as_run(modify, source.schedule or "", source.scheduled_at)
@@ -55,7 +70,54 @@ async def rerun(
     if refusal is not None and isinstance(outcome, Refused) and outcome.code == "dependency":
         raise refusal
     (task,) = responses.render_modify(index, outcome).inserted
-    return index, api.NewJobReply(id=task.id, queue=task.queue)
+    return index, api.RerunReply(id=task.id, queue=task.queue)
+
+
+async def _copy_to_subscriber(
+    call: Call, client: ServiceApi, request: api.RerunRequest, queue: str
+) -> tuple[int, api.RerunReply]:
+    check_queue(queue, "to")
+    if not await client.allows(INSERT, queue):
+        raise refusal_of(forbidden(INSERT, queue))
+    id_ = ""
+    if key := request.idempotency_key:
+        names = f"{queue} {request.id} {request.record or ''} {key}"
+        id_ = blake2b(names.encode(), digest_size=_ID_BYTES).hexdigest()
+        index, is_there = await _find_copy(call, client, queue, id_)
+        if is_there:
+            return index, api.RerunReply(id=id_, queue=queue, is_duplicate=True)
+    source, message = await _source_and_insert(call, client, request)
+    check_subscription(message.queue, queue)
+    insert = _as_copy(_like(source, queue), message.queue)
+    insert.id = id_ or UNSET
+    document = wire.ModifyRequest(inserts=[insert], claimant=request.claimant)
+    if request.dry_run:
+        index, _ = await call(client, "modify", replace(document, dry_run=True))
+        return index, api.RerunReply(id="", queue=queue)
+    modify = requests.modify_of(client, replace(document, idempotency_key=key))
+    # Another person may repeat the replay, under another name.
+    modify = requests.with_fingerprint(modify, replace(request, claimant=""))
+    index, (outcome,) = await client.run([modify])
+    (task,) = responses.render_modify(index, outcome).inserted
+    return index, api.RerunReply(id=task.id, queue=queue)
+
+
+async def _find_copy(call: Call, client: ServiceApi, queue: str, id_: str) -> tuple[int, bool]:
+    """Return a log index, and whether a subscriber has or had the task ``id_``. A task that ends meanwhile is found."""
+    reader = client.with_permissions(READ, *queues_of(queue))
+    index, listing = await call(reader, "tasks", wire.TasksRequest(id=[id_], omit_values=True))
+    if listing.tasks:
+        return index, True
+    index, page = await call(reader, "search_history", SearchRequest(id=id_, limit=1))
+    return index, bool(page.records)
+
+
+def _as_copy(insert: wire.Insert, topic: str) -> wire.Insert:
+    """Replace the headers of a message by those of its copies."""
+    job_header = fields_of(insert.job_header or b"")
+    optional = fields_of_copy(topic, json.encode(insert.headers), job_header)
+    headers = json.decode(headers_of(optional) or b"{}")
+    return replace(insert, headers=headers, job_header=Raw(loaded(job_header_of(optional))))
 
 
 async def _source_and_insert(

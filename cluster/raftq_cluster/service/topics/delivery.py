@@ -17,7 +17,14 @@ from raftq.wire.job_header import META, OWED, TOPIC
 from raftq.wire.names import MAX_ATTEMPT, SHIELD_HEADER
 from raftq.wire.subscriptions import MAX_SUBSCRIBERS, NO_SUBSCRIBER
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import headers_of, job_header_of, key_of, with_fields
+from raftq_cluster.core.field_types import (
+    OptionalTuple,
+    content_bytes,
+    headers_of,
+    job_header_of,
+    key_of,
+    with_fields,
+)
 from raftq_cluster.core.outcomes import Modified, Outcome, Refused, TaskRow
 from raftq_cluster.service.consumer import LEASE_MS, MAX_ERROR_CHARS
 from raftq_cluster.service.protocol.jobs import fields_of
@@ -54,11 +61,8 @@ class Delivery:
             subscribers = [queue for queue in subscribers if queue in owed]
             held = [queue for queue in held if queue in owed]
         self._is_continued = owed is not None
-        copied = {META: self._header[META]} if META in self._header else {}
-        header = json.encode(copied | {TOPIC: row.queue})
-        headers = _without_shield(headers_of(row.optional))
-        self._optional = with_fields((), headers=headers, job_header=header)
-        self._copy_bytes = len(row.data) + len(headers) + len(header) + _COPY_BYTES
+        self._optional = fields_of_copy(row.queue, headers_of(row.optional), self._header)
+        self._copy_bytes = len(row.data) + content_bytes(self._optional) + _COPY_BYTES
         width = min(max(1, MAX_STEP_BYTES // self._copy_bytes), MAX_SUBSCRIBERS)
         # The subscribers of each coming step.
         self._steps = [subscribers[at : at + width] for at in range(0, len(subscribers), width)]
@@ -147,6 +151,13 @@ class Delivery:
     def _header_with(self, owed: list[str]) -> bytes:
         fields: dict[str, object] = {k: field for k, field in self._header.items() if k != OWED}
         return json.encode(fields | {OWED: owed} if owed else fields)
+
+
+def fields_of_copy(topic: str, headers: bytes, job_header: dict[str, Raw]) -> OptionalTuple:
+    """Return the optional fields of a copy of a message with these headers."""
+    copied = {META: job_header[META]} if META in job_header else {}
+    header = json.encode(copied | {TOPIC: topic})
+    return with_fields((), headers=_without_shield(headers), job_header=header)
 
 
 def owed_by(row: TaskRow) -> list[str] | None:
