@@ -157,6 +157,7 @@ class JobSpec:
     def __init__(self, config: JobConfig, arguments: Arguments) -> None:
         self.config = config
         self.arguments = arguments
+        self.topics: dict[str, JobDefinition] = {}  # the declarations in ``on=``, by queue
         # Whether ``RunState._drop_duplicate`` has warned that a job enqueued its own key with other arguments. That
         # warning is logged only once for each function.
         self.has_warned_of_own_key = False

@@ -28,6 +28,7 @@ from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.codec import InvalidValue
 from raftq.jobs.serialization.json_types import decode_custom
+from raftq.jobs.topics.messages import completed
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import check_size, encode_json
 from raftq.wire.job_header import InvalidHeader, decode_header
@@ -122,11 +123,12 @@ class Run:
             refuse_workflow(function, self._task)
             if self._is_kept or self._task.parent:
                 spec_of(function).arguments.check_result()
+            task, header = self._task, self._header
+            if header.topic:
+                task = completed(function, task)
+                header = decode_header(task.job_header)
             arguments = spec_of(function).arguments.decode(
-                self._task.value,
-                partial(self._decode, parents),
-                self._header,
-                text=self._task.value_json,
+                task.value, partial(self._decode, parents), header, text=task.value_json
             )
         except InvalidValue as error:
             raise Reject(f"an argument is invalid: {error}") from error

@@ -138,7 +138,7 @@ def test_subscribers_take_the_fields_that_they_name():
     with market.jobs() as jobs:
         market.paid.publish(7, ADA)
         jobs.advance(1)
-    assert seen == {"whole": (SINCE.tzinfo, "none"), "part": Name("Ada")}
+    assert seen == {"whole": (SINCE.tzinfo, ""), "part": Name("Ada")}
 
 
 def test_subscriber_validates_what_publisher_has_validated():
@@ -194,7 +194,7 @@ def order_paid(*orders: int) -> None: ...
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
-        (lambda it: it.mail.job(on=it.paid)(needs_coupon), "needs coupon, but a message"),
+        (lambda it: it.mail.job(on=it.paid)(lambda _code: None), "needs _code, but a message"),
         (lambda it: it.mail.workflow(on=[it.paid])(lambda _flow, _id: None), "needs _id"),
         (lambda it: it.mail.job(on="order_paid")(needs_coupon), "on= takes an @app.topic"),
         (lambda it: it.mail.batch_job(size=2, on=PAID)(needs_coupon), "subscribe a job that"),

@@ -10,9 +10,12 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
+from msgspec import UNSET
+
 from raftq.client.async_client import AsyncClient, calls_of
 from raftq.errors import PermissionDenied, TooLarge
 from raftq.jobs.definition import JobDefinition, spec_of
+from raftq.model.values import encode_json
 from raftq.wire.schedule_documents import IN_CODE, ScheduleReply, SetScheduleRequest
 from raftq.wire.schedules import Schedule
 
@@ -35,7 +38,13 @@ def schedule_in_code(function: JobDefinition) -> SetScheduleRequest | None:
     config = spec_of(function).config
     if config.schedule is None:
         return None
-    return request_for(function, config.schedule, key=IN_CODE, expires_ms=config.expires_ms)
+    request = request_for(function, config.schedule, key=IN_CODE, expires_ms=config.expires_ms)
+    if config.is_external:  # the program that runs the job may have other defaults
+        arguments = spec_of(function).arguments
+        defaults, metas = arguments.additions({}, arguments.types)
+        request.arguments = encode_json(defaults) if defaults else UNSET
+        request.meta = encode_json(metas) if metas else UNSET
+    return request
 
 
 async def send(request: SetScheduleRequest, client: AsyncClient) -> ScheduleReply:

@@ -4,23 +4,33 @@ The arguments are plain JSON, such as ``{"to": "ada@example.org"}``, so any prog
 header stores what that JSON cannot express, such as the name of a time zone. If another decorator wraps the function,
 the header also records which arguments were passed by position, because the wrapper could depend on that.
 
+The reader of a topic's message or a stub's job is another function, with its own defaults and hints. So these calls
+also store the defaults of the omitted arguments, and mark each value that would differ without a hint.
+
 Type hints are read when a function is decorated. If a hint names a type that the module defines further down, the hints
 are read again when they are first used.
 """
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequence, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import suppress
 from math import isfinite
 from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Final, Union, get_args, get_origin, get_type_hints
 
 from raftq.jobs.migration_hints import hint_for_call
 from raftq.jobs.serialization import codec
-from raftq.jobs.serialization.alignment import encode_as_any
+from raftq.jobs.serialization.alignment import encode_as_any, sort_sets
 from raftq.jobs.serialization.codec import Memo, Packed
 from raftq.jobs.serialization.decimals import Source, with_digits
-from raftq.jobs.serialization.hints import Hint, hint_of
+from raftq.jobs.serialization.hints import LISTS, Hint, hint_of
 from raftq.jobs.serialization.json_types import (
     DecodeHook,
     EncodeHook,
@@ -34,7 +44,6 @@ from raftq.worker.calls.signatures import annotations_of, signature_of
 _RESULT: Final = "result"  # how error messages refer to a return value
 # Values of these types are the same in Python and in JSON, so they need no conversion.
 _SCALARS: Final = (str, int, float, bool)
-_LISTS: Final = (list, Sequence, MutableSequence, Collection, Iterable)
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -50,6 +59,8 @@ class Result:
 
     # True if an external program implements the function. In that case, raftq has not encoded the results.
     is_external = False
+    # True if a stub or another job may read the results, with a type hint of its own.
+    _has_other_readers: ClassVar[bool] = False
 
     # Set by _read_hints.
     _result_type: Any
@@ -102,6 +113,8 @@ class Result:
             stored = codec.pack_validated(result, self._result_type, _RESULT)
             if "return" not in self._hinted:
                 codec.mark_if_hint_needed(result, stored)
+            elif self._has_other_readers and (part := self._result_hint.misread_part):
+                codec.mark_by_hint(stored, part)
         except TypeError as error:
             # This call raises its own error if the result is not JSON-serializable. Otherwise blame the type hint.
             encode_as_any(result, "the result")
@@ -142,6 +155,7 @@ class Arguments(Result):
         ValueError: the function is a built-in one without a signature.
     """
 
+    _has_other_readers = True
     _types: dict[str, Any]  # the type to decode each parameter as; set by _read_hints
     _scalar_types: dict[str, type]  # the parameters with a scalar type hint, for the fast path
 
@@ -263,7 +277,9 @@ class Arguments(Result):
         validated = list[str]()
         for name, value in bound.items():
             stored = pack(value, self._types[name], name, encode_hook, decode_hook)
-            if name not in self._hinted:
+            if self.is_external:
+                codec.mark_unless_json(value, stored, self._hints[name])
+            elif name not in self._hinted:
                 codec.mark_if_hint_needed(value, stored)
             document[name], meta = stored
             if name in self._unresolved:
@@ -272,8 +288,36 @@ class Arguments(Result):
                 validated.append(name)
             if meta:
                 metas[name] = metas.get(name, {}) | meta
+        if self.is_external:
+            defaults, added = self.additions(document, self._allowed_keys - bound.keys())
+            document.update(defaults)
+            metas |= added
         header = {name: value for name, value in ((META, metas), (VALIDATED, validated)) if value}
         return document, header
+
+    def additions(
+        self, document: Mapping[str, Any], names: Container[str]
+    ) -> tuple[dict[str, Any], dict[str, ValueMeta]]:
+        """Return what a function with another signature needs to read the arguments ``names`` of an encoded call.
+
+        These are the defaults that ``document`` omits, as JSON types, and further metadata.
+        """
+        defaults: dict[str, Any] = {}
+        metas: dict[str, ValueMeta] = {}
+        for name, parameter in self._parameters:
+            hint, default = self._hints[name], parameter.default
+            if name not in names:
+                continue
+            if name in document:
+                metas[name] = codec.meta_for_hint(document[name], hint)
+            elif default is not parameter.empty and (stored := codec.pack_default(default, hint)):
+                codec.mark_unless_json(default, stored, hint)
+                sort_sets(default, stored.json, key=repr)  # all workers declare the same schedule
+                defaults[name], metas[name] = stored
+            elif default is None or type(default) in (str, int, bool):
+                # As in ``note: str = None``. Among the arguments, a reader with the same signature would refuse it.
+                metas[name] = {"default": default}
+        return defaults, {name: meta for name, meta in metas.items() if meta}
 
     def _advice_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
         """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
@@ -348,6 +392,11 @@ class Arguments(Result):
                 if name not in self._hinted:
                     codec.check_readable_without_hint(stored, f"the argument {name}")
                 values[name] = codec.unpack(stored, hint, name, decode_hook, memo)
+            elif "default" in (meta := (header.meta or {}).get(name, {})):
+                sent, own = meta["default"], parameter.default
+                if type(sent) is not type(own) or sent != own:
+                    hint = self._hints[name]
+                    values[name] = codec.unpack(Packed(sent, {}), hint, name, decode_hook, memo)
             elif parameter.default is parameter.empty and parameter.kind not in {
                 _VAR_POSITIONAL,
                 _VAR_KEYWORD,
@@ -461,7 +510,7 @@ def _elements_of(hint: Any) -> tuple[Any, ...]:
     hint = _unwrapped(hint)
     if get_origin(hint) is Annotated:
         return _elements_of(get_args(hint)[0])
-    return (get_args(hint) or (Any,)) if (get_origin(hint) or hint) in _LISTS else ()
+    return (get_args(hint) or (Any,)) if (get_origin(hint) or hint) in LISTS else ()
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:

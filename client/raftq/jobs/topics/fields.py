@@ -19,16 +19,17 @@ def check_topic(function: Callable[..., Any]) -> None:
 
 
 def check_subscriber(function: JobFunction[..., Any], on: object) -> None:
-    """Raise TypeError if a function has a parameter that a message of one of its topics may not fill."""
+    """Note the declarations of a function's topics. Raise TypeError if it needs a field that one of them lacks."""
     if on:
         _check_names_fields(function.function, f"the subscriber {function.queue}")
     for topic in listed_topics(on):
         if isinstance(topic, Topic):
-            fields = spec_of(topic).arguments.required
+            spec_of(function).topics[topic.queue] = topic
+            fields = signature_of(topic.function).parameters
             if lacking := set(spec_of(function).arguments.required).difference(fields):
                 raise TypeError(
-                    f"{function.queue} needs {min(lacking)}, but a message of {topic.queue} is only sure to have"
-                    f" {', '.join(fields) or 'nothing'}: rename the parameter, or give it a default"
+                    f"{function.queue} needs {min(lacking)}, but a message of {topic.queue} has"
+                    f" {', '.join(fields) or 'no fields'}: rename the parameter, or give it a default"
                 )
 
 

@@ -15,7 +15,7 @@ from raftq.model.tasks import Change, Insert, Modification, Task, next_attempt
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
-from raftq.wire.job_header import META, VALIDATED
+from raftq.wire.job_header import ARGUMENT_FIELDS
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
 from raftq.wire.journal.forks import (
@@ -249,7 +249,7 @@ class Endings:
         The old run's ``flow.progress`` stays on the task until the next claim. If the workflow has just answered a
         client's ``update()`` call, that client may still need to read the progress.
         """
-        of_old_run = (META, VALIDATED, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
+        of_old_run = (*ARGUMENT_FIELDS, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(self._task.job_header, *of_old_run)
         header |= call.job_header or {}
         change = self._task.change(

@@ -28,6 +28,7 @@ from raftq.jobs.definition import JobDefinition
 from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
 from raftq.jobs.serialization.stored_errors import store_error
+from raftq.jobs.topics.messages import completed
 from raftq.model.tasks import Task
 from raftq.wire.job_header import ARGUMENT_FIELDS, InvalidHeader, decode_header
 from raftq.wire.jobs import ON_REQUEST
@@ -331,13 +332,14 @@ class Runner:
 
     async def _start_event(self) -> wire.Start:
         program = self._program
-        value = self._task.value
+        task = completed(program.function, self._task) if self._header.topic else self._task
+        value = task.value
         if not isinstance(value, dict):
             raise Reject("the value of a workflow is an object with its arguments by name")
         if isinstance(self._header, InvalidHeader):
             raise Reject(self._header.reason)
         ids = self._header.jobs
-        if len(self._task.value_json or b"") > self._machine.max_value_bytes:
+        if len(task.value_json or b"") > self._machine.max_value_bytes:
             # Read the limit again, because an operator may have raised it.
             limits = await calls_of(self._services.client).learn_limits()
             self._machine.max_value_bytes = limits.value_bytes
@@ -345,9 +347,9 @@ class Runner:
         try:
             max_bytes = self._machine.max_value_bytes + wire.MAX_PAYLOAD_BYTES
             arguments = to_raw(value, max_bytes)
-            if arguments != self._task.value_json:  # the value's floats may lack digits
-                arguments = to_raw(self._task.value_json, max_bytes)
-            fields = self._task.job_header
+            if arguments != task.value_json:  # the value's floats may lack digits
+                arguments = to_raw(task.value_json, max_bytes)
+            fields = task.job_header
             header = to_raw(
                 {name: fields[name] for name in ARGUMENT_FIELDS if name in fields}, max_bytes
             )
