@@ -161,6 +161,8 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
                 given & {"id", "key"}
                 and given & {"group", "err", "error", "origin", "key_prefix", "since", "text"}
             )
+        case "/v1/rerun":
+            return "to" in given  # it needs a valid queue, and the id of a message
         case "/v1/move-tasks":
             return fields.get("queue") == fields.get("to")
         case "/v1/delete-tasks":

@@ -73,6 +73,7 @@ MUST_MATCH: Final = {
     ("Emit", "claims"),
     ("Insert", "parent"),
     ("Post", "key"),
+    ("RerunRequest", "to"),  # the id must be that of a message
     ("CancelRequest", "path"),
     ("DeleteTasksRequest", "path"),
     ("RequeueRequest", "path"),
