@@ -161,6 +161,9 @@ class JobSpec:
         # Whether ``RunState._drop_duplicate`` has warned that a job enqueued its own key with other arguments. That
         # warning is logged only once for each function.
         self.has_warned_of_own_key = False
+        self.subscribers: list[
+            str
+        ] = []  # of a topic: the queues that this program subscribes to it
 
     def final_insert(self, insert: Insert) -> Insert:
         """Return the insert of a new job unchanged. The subclass for workflows overrides this to adjust the insert."""

@@ -30,6 +30,7 @@ from raftq_cluster.service import queue_gc
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.topics.relay import Relay
+from raftq_cluster.service.topics.topic_store import TopicStore
 
 T = TypeVar("T")
 
@@ -53,8 +54,9 @@ class Node:
         self._service = Service(self._backend, ids=lambda: f"memory.{next(ids)}")
         self._service.register_callbacks()
         self._scheduler = self._service.scheduler
-        relay = Relay(self._backend, self._service, self._service.shared.waiters)
-        self._relay = NodeTask(self._loop, relay.run())  # it has no timer while nothing is due
+        relay = Relay(TopicStore(self._backend, self._service), self._service.shared.waiters)
+        # These have no timer while no topic has a message.
+        self._relay = [NodeTask(self._loop, loop.run()) for loop in (relay, relay.lanes)]
         self._loop.run(clock.monotonic())
         self._swept_s = clock.monotonic()
         self._waiting: dict[asyncio.Future[None], _SleepingCall] = {}  # by the future that wakes it

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import (
     Document,
@@ -66,6 +66,7 @@ class SubscriptionsRequest(Document):
 class Subscription(Reply):
     """A queue that gets a copy of each message of a topic. ``set_by`` names the token that has subscribed it.
 
+    It is empty unless you have ``read`` on the queue or ``delete`` on the topic.
     ``since`` is when, in ms since the epoch.
     """
 
@@ -95,8 +96,9 @@ class TopicsRequest(Document):
 class Subscriber(Reply, kw_only=True):
     """A subscription in the list of topics.
 
-    ``owed`` counts the messages that wait because the queue has refused its copy, among the first 1,000 that wait.
-    ``error`` is the reason, if it is known. A held subscription ends at ``held_until``, in ms since the epoch.
+    ``owed`` counts the messages that wait for this queue, among the first 1,000 that wait. ``error`` says why it
+    can take no copy now; without ``read`` on the queue, that is only a code.
+    A held subscription ends at ``held_until``, in ms since the epoch.
     """
 
     queue: str
@@ -114,6 +116,7 @@ class TopicStatus(Reply, kw_only=True):
     ``backlog`` counts the messages that are due, and still owe a copy. ``delayed`` counts those that are not due yet.
     ``unrouted`` counts up to 100 messages in the history that found no subscriber; ``more_unrouted`` says that there
     may be more. To list them, search the topic's history for the text "the topic has no subscriber".
+    ``missing`` has up to ten queues for which messages wait because their publisher declares them as subscribers.
     """
 
     name: str
@@ -122,6 +125,7 @@ class TopicStatus(Reply, kw_only=True):
     delayed: int | UnsetType = UNSET
     unrouted: int | UnsetType = UNSET
     more_unrouted: bool = False
+    missing: list[str] = field(default_factory=list)
 
 
 class TopicsReply(ListReply, kw_only=True):

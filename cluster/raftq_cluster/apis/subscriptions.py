@@ -14,23 +14,25 @@ from msgspec.structs import replace
 from raftq.wire import documents as wire
 from raftq.wire import subscriptions as api
 from raftq.wire.jobs import is_under
+from raftq.wire.names import prefix_of
 from raftq_cluster.apis.kinds import AsyncVerb, Result, Verb
 from raftq_cluster.apis.shard_rules import LOCAL
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.features import upgrade_note
 from raftq_cluster.core.handlers.guards.authorization import forbidden
+from raftq_cluster.core.handlers.guards.ceilings import SHARE_RATIO
 from raftq_cluster.core.outcomes import DocRow, Modified, Refused
 from raftq_cluster.core.permissions import CHANGE, DELETE, EVERYWHERE, INSERT, READ
-from raftq_cluster.core.queries import Namespaces, Tasks
+from raftq_cluster.core.queries import Namespaces
+from raftq_cluster.core.request_header import RESERVE_DIVISOR
 from raftq_cluster.core.rules import HELD_SUBSCRIPTIONS
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.checks.node_docs import NODE_DOCS
-from raftq_cluster.service.consumer import BATCH_SIZE
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.protocol.responses import checked
+from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
-from raftq_cluster.service.topics.delivery import CLAIMANT
 from raftq_cluster.service.topics.stored import (
     HOLD_MS,
     NAMESPACE,
@@ -41,6 +43,7 @@ from raftq_cluster.service.topics.stored import (
     subscriptions_in,
     valid_docs,
 )
+from raftq_cluster.service.topics.subscribers import why_barred
 
 _MAX_TRIES: Final = 20  # of a write that conflicts with others for the same topic
 
@@ -51,10 +54,7 @@ async def _subscribe(client: ServiceApi, request: api.SubscribeRequest) -> Resul
     for permission, name in ((READ, topic), (INSERT, queue), (CHANGE, queue)):
         if not await client.allows(permission, name):
             raise refusal_of(forbidden(permission, name))
-    probes: list[op.Operation] = [
-        op.Claim(None, "", (queue_name,), 1, 1, False) for queue_name in (topic, queue)
-    ]
-    if client.shards and len(client.shards.split(probes, [topic, queue])) > 1:
+    if are_apart(client, topic, queue):
         raise Refusal("invalid", f"{topic} and {queue} are in different shards", field="queue")
     set_by = client.tenant.removeprefix(op.UNLIMITED)
     wanted = Subscription(topic=topic, queue=queue, in_code=request.in_code, set_by=set_by)
@@ -65,6 +65,15 @@ async def _subscribe(client: ServiceApi, request: api.SubscribeRequest) -> Resul
     return await _update(client, topic, queue, partial(_subscribed, wanted))
 
 
+def are_apart(client: ServiceApi, topic: str, queue: str) -> bool:
+    """Return whether a topic and a queue are in different shards."""
+    shards = client.routed().shards
+    probes: list[op.Operation] = [
+        op.Claim(None, "", (name,), 1, 1, False) for name in (topic, queue)
+    ]
+    return shards is not None and len(shards.split(probes, [topic, queue])) > 1
+
+
 def _subscribed(wanted: Subscription, old: Subscription | None) -> Subscription:
     if old is None:
         return wanted
@@ -72,9 +81,10 @@ def _subscribed(wanted: Subscription, old: Subscription | None) -> Subscription:
         wanted.held_until
     ):  # repeating this must not extend a hold, which bounds the waiting messages
         return old
+    if old.held_until:
+        return wanted
     # An explicit subscription takes over from one in code, so that no deploy removes it. The reverse never happens.
-    takes_over = old.held_until or (old.in_code and not wanted.in_code)
-    return wanted if takes_over else old
+    return replace(old, in_code=old.in_code and wanted.in_code, set_by=wanted.set_by)
 
 
 async def _unsubscribe(client: ServiceApi, request: api.UnsubscribeRequest) -> Result:
@@ -113,23 +123,12 @@ async def _update(
         if (new := change(old)) == old:
             return found.index, api.SubscriptionReply(changed=False)
         if doc is None:
-            await _check_limits(node, len(found.value))
+            await _check_limits(node, queue, len(found.value))
         index, (outcome,) = await node.run([modify_of(client, _write_of(doc, new))])
         if not (isinstance(outcome, Refused) and outcome.code == "dependency"):
             break
     checked(outcome, index, Modified)
-    if old and old.held_until:
-        await _retry_messages(client.with_permissions(READ | CHANGE, topic), topic)
     return index, api.SubscriptionReply(changed=True)
-
-
-async def _retry_messages(node: ServiceApi, topic: str) -> None:
-    """End the backoff of a topic's waiting messages."""
-    rows = (await node.read(Tasks(topic, "", (), 2**31, True, "retrying"))).value
-    for start in range(0, len(rows), BATCH_SIZE):
-        page = rows[start : start + BATCH_SIZE]
-        changes = [op.Change(row.id, row.version, None, op.DELAY) for row in page]
-        await node.run([op.Modify(None, CLAIMANT, (), [change]) for change in changes])
 
 
 def _write_of(doc: DocRow | None, new: Subscription | None) -> wire.ModifyRequest:
@@ -149,29 +148,40 @@ def _write_of(doc: DocRow | None, new: Subscription | None) -> wire.ModifyReques
     return wire.ModifyRequest(doc_changes=[change])
 
 
-async def _check_limits(node: ServiceApi, subscribers: int) -> None:
+async def _check_limits(node: ServiceApi, queue: str, subscribers: int) -> None:
     if subscribers >= api.MAX_SUBSCRIBERS:
         what = f"the topic has {subscribers} subscribers"
         raise over_limit("too_large", what, "max_subscribers", api.MAX_SUBSCRIBERS, "topic")
-    for row in (await node.read(Namespaces((), (NAMESPACE,), 1))).value:
-        if row.docs >= api.MAX_SUBSCRIPTIONS:
-            what = f"the cluster has {row.docs} subscriptions"
-            raise over_limit("too_large", what, "max_subscriptions", api.MAX_SUBSCRIPTIONS, "topic")
+    limit = api.MAX_SUBSCRIPTIONS
+    total = sum(row.docs for row in (await node.read(Namespaces((), (NAMESPACE,), 1))).value)
+    if total >= limit:
+        what = f"the cluster has {total} subscriptions"
+        raise over_limit("too_large", what, "max_subscriptions", limit, "topic")
+    # As with storage, the subscribers of one prefix get a share of what the others and the operators' reserve leave.
+    share = SHARE_RATIO * (limit - limit // RESERVE_DIVISOR - total - 1)
+    if total < share or node.tenant == NO_TOKEN or node.tenant.startswith(op.UNLIMITED):
+        return
+    prefix = prefix_of(queue)
+    docs = (await node.read(docs_query(None, omit_values=True))).value
+    if sum(prefix_of(doc.secondary_key) == prefix for doc in docs) >= share:
+        what = f"the prefix /{prefix} has used its share of the subscriptions"
+        raise over_limit("too_large", what, "max_subscriptions", limit, "queue")
 
 
 async def _subscriptions(client: ServiceApi, request: api.SubscriptionsRequest) -> Result:
     index, found = await readable_subscriptions(client, paths.name_of(request.path))
-    # Leave out the held ones, because a worker subscribes only if it does not find its subscription here.
+    # Leave out those that are held or whose token is revoked, because
+    # a worker subscribes only if it does not find its subscription here.
     active = [
         api.Subscription(
             topic=stored.topic,
             queue=stored.queue,
             in_code=stored.in_code,
-            set_by=stored.set_by,
+            set_by=await shown_setter(client, stored),
             since=stored.since,
         )
         for stored in found
-        if not stored.held_until
+        if not why_barred(stored, client.copy_checks)
     ]
     return index, api.SubscriptionsReply(subscriptions=active)
 
@@ -195,6 +205,14 @@ async def readable_subscriptions(
     )
     visible = [doc for doc in docs if doc.key in names or doc.secondary_key in names]
     return answer.index, subscriptions_in(visible, client.now_ms())
+
+
+async def shown_setter(client: ServiceApi, subscription: Subscription) -> str:
+    """Return the name of the subscription's token, or "" for a client that is only another reader of the topic."""
+    may_see = await client.allows(READ, subscription.queue) or await client.allows(
+        DELETE, subscription.topic
+    )
+    return subscription.set_by if may_see else ""
 
 
 async def readable_names(client: ServiceApi, names: Iterable[str]) -> set[str]:

@@ -1,26 +1,24 @@
 """The verb ``topics``: each topic's subscribers, its backlog, and the messages that found no subscriber."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
+from contextlib import suppress
 from functools import partial
-from typing import Final
 
 from raftq.wire import subscriptions as api
 from raftq.wire.history import SearchReply, SearchRequest
 from raftq.wire.jobs import is_under
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Result, Verb
+from raftq_cluster.apis.owed_copies import Owed, owed_copies
 from raftq_cluster.apis.reading import cut
-from raftq_cluster.apis.shard_rules import LOCAL
-from raftq_cluster.apis.subscriptions import readable_names, readable_subscriptions
+from raftq_cluster.apis.shard_rules import Forward
+from raftq_cluster.apis.subscriptions import readable_names, readable_subscriptions, shown_setter
 from raftq_cluster.core.permissions import READ
-from raftq_cluster.core.queries import Queues, Tasks, TopicNames
+from raftq_cluster.core.queries import Queues, TopicNames
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.consumer import LEASE_MS
-from raftq_cluster.service.topics.delivery import owed_by, refusal_in
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.topics.stored import Subscription
-
-# The header of a larger message may be on disk, and is not read. Its error still names one subscriber.
-_MAX_READ_BYTES: Final = 16_384
 
 
 async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -> Result:
@@ -39,27 +37,30 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     readable = await readable_names(service, names)
     topics = []
     for name in names:
-        topic = api.TopicStatus(name=name, subscribers=[*map(_subscriber_of, by_topic[name])])
+        subscribers = [await _subscriber_of(service, stored) for stored in by_topic[name]]
+        topic = api.TopicStatus(name=name, subscribers=subscribers)
         if name in readable:
             # With these permissions, a policy agent is asked only once.
             reader = service.with_permissions(READ, name)
-            await _add_backlog(reader, topic)
+            if await _add_backlog(reader, topic):
+                await _add_owed(call, service, topic, by_topic[name])
             await _add_unrouted(call, reader, topic)
         topics.append(topic)
     return index, api.TopicsReply(topics=topics, more=more)
 
 
-def _subscriber_of(subscription: Subscription) -> api.Subscriber:
+async def _subscriber_of(service: ServiceApi, subscription: Subscription) -> api.Subscriber:
     return api.Subscriber(
         queue=subscription.queue,
         in_code=subscription.in_code,
-        set_by=subscription.set_by,
+        set_by=await shown_setter(service, subscription),
         since=subscription.since,
         held_until=subscription.held_until,
     )
 
 
-async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> None:
+async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> bool:
+    """Count a topic's messages, and return whether any is parked."""
     # The list of subscriptions was read from the leader just before, so this node's state is recent.
     is_stale = service.shards is None
     found = (await service.read(Queues((), (topic.name,), 1), stale=is_stale)).value
@@ -67,22 +68,23 @@ async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> None:
     for queue in found:
         topic.backlog = queue.ready + queue.claimed + queue.retrying
         topic.delayed = queue.delayed - queue.retrying
-        if queue.retrying:
-            await _add_owed(service, topic)
+    return any(queue.retrying for queue in found)
 
 
-async def _add_owed(service: ServiceApi, topic: api.TopicStatus) -> None:
-    query = Tasks(
-        topic.name, "", (), api.MAX_OWED, False, "retrying", max_value_bytes=_MAX_READ_BYTES
-    )
-    owed = Counter[str]()
-    errors = {}
-    for row in (await service.read(query)).value:
-        queue, errors[queue] = refusal_in(row.err)
-        owed.update(set(owed_by(row) or [queue]))
+async def _add_owed(
+    call: Call, service: ServiceApi, topic: api.TopicStatus, subscriptions: list[Subscription]
+) -> None:
+    if service.shards is not None:  # only the topic's own shard knows why it would refuse a copy
+        verb = AsyncVerb("topics", partial(_topics, call), Forward(by_path="path"))
+        with suppress(Refusal):  # a node of raftq 0.2 accepts this verb from no other shard
+            _, reply = await service.shards.ask(service, verb, api.TopicsRequest(path=topic.name))
+            for found in [found for found in reply.topics if found.name == topic.name]:
+                topic.subscribers, topic.missing = found.subscribers, found.missing
+        return
+    owed = await owed_copies(service, topic.name, subscriptions)
+    topic.missing = [queue for queue in owed if not owed[queue].is_subscribed]
     for subscriber in topic.subscribers:
-        subscriber.owed = owed[subscriber.queue]
-        subscriber.error = errors.get(subscriber.queue, "")
+        subscriber.owed, subscriber.error, _ = owed.get(subscriber.queue, Owed(0))
 
 
 async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus) -> None:
@@ -93,10 +95,13 @@ async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus)
     )
     found: SearchReply
     _, found = await call(service, "search_history", search)
-    topic.unrouted = len(found.records)
-    topic.more_unrouted = bool(found.records and found.next)
+    # The search also finds the text in a message's value, which a publisher chooses.
+    logs = [attempt.log for record in found.records for attempt in record.attempts[-1:]]
+    topic.unrouted = logs.count(api.NO_SUBSCRIBER)
+    topic.more_unrouted = bool(topic.unrouted and found.next)
 
 
 def topic_verbs(call: Call) -> tuple[Verb, ...]:
     """Return the rows of the table of verbs."""
-    return (AsyncVerb("topics", partial(_topics, call), LOCAL),)
+    # Each request has a limit, and so runs where it arrives. Only ``_add_owed`` forwards this verb.
+    return (AsyncVerb("topics", partial(_topics, call), Forward(local_with=("limit",))),)

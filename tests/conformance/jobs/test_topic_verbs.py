@@ -14,6 +14,7 @@ from tests.support.postgres.server import fresh_schema, shared_server
 
 from raftq.postgres import insert
 from raftq.testing import ManualClock
+from raftq.wire.membership import MovePrefixRequest
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
@@ -70,6 +71,22 @@ async def test_relay_gives_each_subscriber_one_copy(site):
             assert await received(service, queue, len(values)) == values
 
 
+@pytest.mark.parametrize("site", [raft, two_postgres_nodes, apart_from_subscriptions])
+async def test_relay_gives_full_subscriber_one_copy_once_it_has_room(site):
+    async with site() as service:
+        for queue in (MAIL, POINTS):
+            await ask(service, "subscribe", topic=PAID, queue=queue)
+        await ask(service, "configure", pattern=MAIL, max_tasks=1)
+        values = sorted([*map(str, range(20)), "large enough for a step of its own" * 10_000])
+        await publish(service, *values)
+        assert await received(service, POINTS, len(values)) == values
+        topic = await listed_when(service, lambda topic: topic.subscribers[1].error)
+        assert "max_tasks" in topic.subscribers[1].error
+        await ask(service, "configure", pattern=MAIL)
+        await listed_when(service, lambda topic: not topic.backlog)
+        assert await received(service, MAIL, len(values)) == values
+
+
 @pytest.mark.parametrize("site", [raft, postgres, apart_from_subscriptions])
 async def test_topics_count_messages_without_subscriber(site):
     async with site() as service:
@@ -85,10 +102,13 @@ async def test_relay_on_postgres_copies_only_committed_sql_inserts():
         started(postgres_backend(database)) as service,
         await psycopg.AsyncConnection.connect(database.dsn) as connection,
     ):
-        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        options = {"job_header": {"expected": [MAIL]}, "wake": True, "schema": database.schema}
         for value, end in ((1, connection.rollback), (2, connection.commit)):
-            await insert(connection, PAID, value, wake=True, schema=database.schema)
+            await insert(connection, PAID, value, **options)
             await end()
+        while not any(topic.missing for topic in (await ask(service, "topics")).topics):
+            await asyncio.sleep(0.01)
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
         assert await received(service, MAIL) == [2]
 
 
@@ -114,6 +134,20 @@ async def test_relay_holds_copy_while_a_move_separates_the_subscriber():
         assert await received(service, MAIL) == [7]
 
 
+async def test_relay_serves_the_others_while_the_move_of_a_subscriber_stalls():
+    async with joined_shards(other="other") as shards:
+        service = shards["main"]
+        for queue in (MAIL, POINTS):
+            await ask(service, "subscribe", topic=PAID, queue=queue)
+        await service.move_prefix(MovePrefixRequest(prefix="mail", shard="other", force=True))
+        shards.lose("other")
+        await publish(service, 7)
+        for wait_s in (1, 120):
+            await asyncio.sleep(wait_s)
+            for queue in (POINTS, PAID):
+                assert len((await ask(service, "tasks", queue=queue)).tasks) == 1
+
+
 async def test_relay_finds_subscriptions_that_have_moved():
     async with joined_shards(other="other") as shards:
         await ask(shards["main"], "subscribe", topic=PAID, queue=MAIL)
@@ -134,7 +168,7 @@ async def test_relay_postpones_messages_while_the_subscriptions_are_out_of_reach
         shards.lose("main")
         await publish(service, 7)
         async with asyncio.timeout(30):
-            while not (await ask(service, "tasks", queue=PAID)).tasks[0].attempt:
+            while not (await ask(service, "tasks", queue=PAID)).tasks[0].err:
                 await asyncio.sleep(0)
         shards.away.clear()
         await shards.until_joined()

@@ -10,6 +10,7 @@ from msgspec import json
 from raftq.testing import ManualClock
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.service.service import Service
+from raftq_cluster.service.topics.backlog import MAX_REST_S
 from tests.support.in_process.services import ask
 
 PAID: Final = "/shop/raftq-topics/paid"
@@ -37,10 +38,14 @@ class TopicNode:
         return reply.inserted
 
     async def after(self, ms: int) -> None:
-        """Let time pass, fire the node's timer if it is due, and let the relay finish."""
+        """Let time pass, fire the node's timer if it is due, and let the relay finish.
+
+        The lanes rest by the event loop's clock, which advances by at most a few seconds.
+        """
         self.clock.jump(ms)
         self.service.check_due()
-        for _ in range(20):
+        await asyncio.sleep(min(ms / 1_000, 2 * MAX_REST_S))
+        for _ in range(60):
             await asyncio.sleep(0)
 
     async def tasks(self, queue: str) -> Any:

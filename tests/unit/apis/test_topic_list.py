@@ -85,3 +85,9 @@ async def test_rerun_publishes_unrouted_message_to_everybody(node):
     await node.ask("rerun", id=message.id)
     await node.after(0)
     assert await node.values(MAIL) == await node.values(POINTS) == [7]
+
+
+async def test_topics_do_not_count_delivered_message_by_its_text(node):
+    await node.subscribe(MAIL)
+    await node.publish({"note": subscriptions.NO_SUBSCRIBER})
+    assert (await node.ask("topics")).topics[0].unrouted == 0

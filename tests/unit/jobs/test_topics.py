@@ -108,6 +108,18 @@ def test_publish_gives_subscriber_one_job(publish):
     assert market.seen == [7]
 
 
+@pytest.mark.parametrize("publish", [*AT_ONCE[:2], in_batch, from_job, from_workflow])
+def test_message_waits_for_declared_subscriber_whose_worker_starts_later(publish, monkeypatch):
+    monkeypatch.setattr("raftq.jobs.functions.is_in_memory", lambda _app: False)
+    market = Market()
+    with InMemoryApp(market.app) as jobs:
+        publish(market)
+        jobs.advance("10s")
+        market.app.client.subscriptions.add(PAID, "/mail/receipt")
+        jobs.advance("3s")
+        assert [task.value["order"] for task in market.app.client.tasks("/mail/receipt")] == [7]
+
+
 @pytest.mark.parametrize("publish", AT_ONCE)
 def test_publish_runs_subscriber_inline(publish):
     market = Market()

@@ -413,6 +413,12 @@ TOPICS: Final = TableLayout(
             ),
             min_chars=24,
         ),
+        Column(
+            "set_by",
+            "SET BY",
+            lambda topic, _: " ".join(subscriber.set_by or "-" for subscriber in topic.subscribers),
+            wide=True,
+        ),
     ),
     document=document_of,
 )

@@ -74,8 +74,12 @@ def _report_undelivered(invocation: Invocation, topic: "TopicStatus") -> None:
 
     for subscriber in topic.subscribers:
         if subscriber.owed:
-            reason = subscriber.error or "it has refused its copy"
+            reason = subscriber.error or "it is catching up"
             invocation.say(f"messages of {topic.name} wait for {subscriber.queue}: {reason}")
+    for queue in topic.missing:
+        invocation.say(
+            f"messages of {topic.name} wait for {queue}: no worker has subscribed it yet"
+        )
     if topic.unrouted:
         search = command_line(
             "raftq history", topic.name, options=options_of({"text": NO_SUBSCRIBER})

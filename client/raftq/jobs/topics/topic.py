@@ -7,6 +7,8 @@ enqueuing, and works wherever that does.
 from typing import Any, ClassVar, NoReturn, ParamSpec
 
 from raftq.errors import MisuseError
+from raftq.jobs.config import listed_topics
+from raftq.jobs.definition import spec_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job
 
@@ -38,3 +40,10 @@ class Topic(JobFunction[P, None]):
         In a job, this takes effect at once, and again in each retry. Use ``current_job().then(topic, …)`` there.
         """
         return await self.aenqueue(*args, **kwargs)
+
+
+def note_subscriber(function: JobFunction[..., Any], on: object) -> None:
+    """Make the messages that this program publishes wait for a subscriber, if ``on`` has the topics themselves."""
+    for topic in listed_topics(on):
+        if isinstance(topic, Topic):
+            spec_of(topic).subscribers.append(function.queue)

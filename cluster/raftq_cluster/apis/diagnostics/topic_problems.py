@@ -15,15 +15,15 @@ from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.apis.diagnostics.task_problems import MAX_FAILURES
 from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, MAX_PROBLEMS_PER_KIND, UNSERVED_MS
 from raftq_cluster.apis.diagnostics.waiting_reasons import is_on_hold, seen_at
+from raftq_cluster.apis.owed_copies import Owed, owed_copies
 from raftq_cluster.apis.subscriptions import readable_subscriptions
 from raftq_cluster.backends.status import Status
-from raftq_cluster.core.outcomes import Failure, QueueStats
+from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Docs, Failures, TopicNames
 from raftq_cluster.core.rules import TOPICS
 from raftq_cluster.core.tables.functions import function_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.topics.delivery import refusal_in
 from raftq_cluster.service.topics.old_queues import ADVICE
 from raftq_cluster.service.topics.stored import Subscription
 
@@ -39,16 +39,17 @@ async def topic_problems(
     ``stuck`` has the queues whose ready tasks have waited for a while.
     """
     status = service.cluster()
-    subscriptions: list[Subscription] = []
-    with suppress(Refusal):  # they are in a shard that is down, which another problem reports
+    try:
         _, subscriptions = await readable_subscriptions(service, stale=True)
+    except Refusal:  # they are in a shard that is down, which another problem reports
+        return [], []
     topics = await read(service, TopicNames())
     if not (topics or subscriptions):
         return [], []
     retried = await read(service, Failures((), MAX_FAILURES, retried=True))
     failures = [failure for failure in retried if is_topic(failure.queue)]
     kinds = (
-        [*map(_blocked_problem, failures)],
+        await _blocked_problems(service, {failure.queue for failure in failures}, subscriptions),
         await _not_enabled_problems(service, status, topics, subscriptions),
         await _unused_problems(service, status, subscriptions, stuck, now_ms),
     )
@@ -59,17 +60,32 @@ async def topic_problems(
     return problems, [(failure.queue, failure.error) for failure in failures]
 
 
-def _blocked_problem(failure: Failure) -> Problem:
-    topic = failure.queue
-    queue, reason = refusal_in(failure.example)
-    what = f"Messages of {topic} wait" + (f" for the subscriber {queue}" if queue else "")
-    why = f"They cannot be copied: {reason}."
-    do = command_line("raftq topics --path", topic)
-    if queue:
-        why += " The other subscribers are not delayed."
+async def _blocked_problems(
+    service: ServiceApi, topics: Collection[str], subscriptions: Sequence[Subscription]
+) -> list[Problem]:
+    problems = []
+    for topic in sorted(topics)[:MAX_PROBLEMS_PER_KIND]:
+        own = [subscription for subscription in subscriptions if subscription.topic == topic]
+        for queue, owed in (await owed_copies(service, topic, own)).items():
+            if owed.reason or not owed.is_subscribed:
+                problems.append(_blocked_problem(topic, queue, owed))
+    return problems
+
+
+def _blocked_problem(topic: str, queue: str, owed: Owed) -> Problem:
+    if owed.is_subscribed:
+        why = f"They cannot be copied: {owed.reason}."
         do = f"remove that cause, or: {command_line('raftq topics unsubscribe', topic, queue)}"
+    else:
+        why = "Their publisher's code declares it, but it has not subscribed. They wait for up to 70 minutes."
+        do = "start a worker for it"
     return Problem(
-        kind="topic_blocked", what=what, why=why, do=do, tasks=failure.tasks, queue=topic
+        kind="topic_blocked",
+        what=f"Messages of {topic} wait for the subscriber {queue}",
+        why=f"{why} The other subscribers are not delayed.",
+        do=do,
+        tasks=owed.messages,
+        queue=topic,
     )
 
 

@@ -18,10 +18,11 @@ const subscriber = ({ queue: name, held_until: heldUntil, owed, error }) => html
   <p><a href="${queuePage(name)}">${name}</a>${heldUntil > 0 && ' (held)'}</p>
   ${owed > 0 && html`<p class="note">Waiting for its copy: ${exact(owed)}${error && `, because: ${error}`}</p>`}`
 
-const row = ({ name, subscribers, backlog, delayed, unrouted, more_unrouted: hasMore }) => html`
+const row = ({ name, subscribers, missing = [], backlog, delayed, unrouted, more_unrouted: hasMore }) => html`
   <tr>
     <td class="name">${backlog === undefined ? queue(name) : html`<a href="${queuePage(name)}">${queue(name)}</a>`}</td>
-    <td class="fill">${subscribers.length ? subscribers.map(subscriber) : html`<span class="note">none</span>`}</td>
+    <td class="fill">${subscribers.length ? subscribers.map(subscriber) : html`<span class="note">none</span>`}
+      ${missing.map((expected) => html`<p class="note">Waiting for ${expected} to subscribe</p>`)}</td>
     <td class="n">${number(backlog)}</td>
     <td class="n wide">${number(delayed)}</td>
     <td class="n">${unrouted > 0

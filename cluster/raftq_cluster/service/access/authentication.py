@@ -17,6 +17,7 @@ from raftq_cluster.auth.sign_in import Provider, SignedIn, SignInRequest
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal, grant_texts
+from raftq_cluster.core import permissions
 from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE
@@ -181,6 +182,18 @@ class Unauthenticated(AuthorizedService):
 
     def token_refusal(self) -> Refused:
         return Refused(UNAUTHENTICATED, _MISSING_DETAIL)
+
+
+def may_still_read(tokens: TokenStore, tenant: str, queue: str, *, has_agent: bool = False) -> bool:
+    """Return whether a tenant that could read a queue still can, as far as that is known without its request.
+
+    It is unknown for the token of an issuer, whose tenant ends with that issuer in brackets. With a policy agent, it is
+    known only whether the token exists.
+    """
+    if tenant == NO_TOKEN or tenant.endswith(")"):
+        return True
+    grants = tokens.grants_by_name.get(tenant)
+    return grants is not None and (has_agent or permissions.allows(grants, permissions.READ, queue))
 
 
 def require_metrics_access(service: ServiceApi) -> None:

@@ -1,203 +1,197 @@
-"""Plan the modifications that deliver one claimed message. No I/O.
+"""Plan the modifications that deliver a message. No I/O.
 
-Normally one modification inserts all copies and completes the message, so a failover neither loses nor repeats a copy.
-If that would be large, the copies are inserted in several steps. A step that is refused is split in two, until the
-subscribers that take no copy are found. Each step also writes into the message's header to whom a copy is still
-``owed``. So a full subscriber delays only its own copy: the message is postponed, and then goes to it alone.
+One modification inserts copies, and either completes the message or *parks* it: the message stays in its topic, and its
+header says to whom a copy is still ``owed``. The modification names the message's version, so neither a failover nor a
+second relay loses or repeats a copy. A message without ``owed`` owes one to every subscriber.
+
+A publisher lists the subscribers that its code declares as ``expected``, because their workers may not have started
+yet. The message waits for them as long as for a held subscription. The list never causes a copy by itself.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Container
+from typing import Final, TypeVar
 
 from msgspec import MsgspecError, Raw, json
 
-from raftq.wire.durations import DAY_MS, HOUR_MS
+from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_LOG_BYTES
-from raftq.wire.job_header import META, OWED, TOPIC
-from raftq.wire.names import MAX_ATTEMPT, SHIELD_HEADER
+from raftq.wire.job_header import EXPECTED, META, OWED, TOPIC
+from raftq.wire.names import MAX_ATTEMPT, RESERVED_HEADER_PREFIX, SHIELD_HEADER
 from raftq.wire.subscriptions import MAX_SUBSCRIBERS, NO_SUBSCRIBER
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import (
     OptionalTuple,
-    content_bytes,
+    expires_ms_of,
     headers_of,
     job_header_of,
     key_of,
     with_fields,
 )
-from raftq_cluster.core.outcomes import Modified, Outcome, Refused, TaskRow
-from raftq_cluster.service.consumer import LEASE_MS, MAX_ERROR_CHARS
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.service.protocol.jobs import fields_of
+from raftq_cluster.service.topics.stored import HOLD_MS, can_subscribe
+from raftq_cluster.service.topics.subscribers import Subscribers
+
+T = TypeVar("T")
 
 CLAIMANT: Final = "raftq-relay"
 # A message with a key is kept this long, unless it has a ``keep``. Otherwise its key would be free within a moment.
 KEYED_KEEP_MS: Final = DAY_MS
-FIRST_RETRY_MS: Final = 1_000
-MAX_RETRY_MS: Final = HOUR_MS
-MAX_POSTPONE_MS: Final = 30_000  # shorter, because such a message is late for all its subscribers
-MAX_STEP_BYTES: Final = 512 << 10  # of the copies of one step, unless it has only one
+MAX_STEP_BYTES: Final = 512 << 10  # of the copies of one modification, unless it has only one
+_MAX_POSTPONE_MS: Final = 30_000
 # What a copy counts as besides its data, so that small ones have a limit too.
 _COPY_BYTES: Final = 1_000
-_REFUSES: Final = " takes no copy: "  # in an error, between the subscriber and the reason
-HELD: Final = "the current code has no such on=, so its messages wait for a rollback"
-_decode_owed: Final = json.Decoder(list[str]).decode
+# The errors of a parked message. They are short, because the store may be full.
+_WAITS: Final = "waits for a subscriber"
+_WAITS_UNCOPIED: Final = "waits for its first copy"
+_EXPIRES_AT: Final = (
+    "expires_at"  # in the header of a parked message, whose arrival time has changed
+)
+_EXPIRED: Final = "it has expired before each subscriber had a copy"
+_decode_queues: Final = json.Decoder(list[str]).decode
+_decode_time: Final = json.Decoder(int).decode
 
 
-class Delivery:
-    """The copies that a claimed message still needs. Pass the outcome of each :meth:`step` to :meth:`goes_on`."""
+class Message:
+    """A claimed or parked message.
 
-    def __init__(
-        self,
-        row: TaskRow,
-        subscribers: Sequence[str],
-        new_id: Callable[[], str],
-        held: Sequence[str] = (),
-    ) -> None:
-        self._row = row
-        self._new_id = new_id
-        self._header = _header_of(row)
-        # A publisher can write ``owed`` too, so it only ever narrows the subscribers.
-        if (owed := owed_by(row)) is not None:
-            subscribers = [queue for queue in subscribers if queue in owed]
-            held = [queue for queue in held if queue in owed]
-        self._is_continued = owed is not None
-        self._optional = fields_of_copy(row.queue, headers_of(row.optional), self._header)
-        self._copy_bytes = len(row.data) + content_bytes(self._optional) + _COPY_BYTES
-        width = min(max(1, MAX_STEP_BYTES // self._copy_bytes), MAX_SUBSCRIBERS)
-        # The subscribers of each coming step.
-        self._steps = [subscribers[at : at + width] for at in range(0, len(subscribers), width)]
-        self._refused = dict.fromkeys(held, HELD)  # the error of each queue that takes no copy
-        self._copies: list[op.Insert] = []  # those of the current step
-        self._error: str | None = None  # set if the message is only to be released
-        self._log = ""  # for the message's record in the history
+    Attributes:
+        owed: the queues that still need a copy, including expected ones that have not subscribed.
+    """
 
-    @property
-    def step_bytes(self) -> int:
-        """About how large the next step is."""
-        return self._copy_bytes * len(self._steps[0]) if self._steps else _COPY_BYTES
+    __slots__ = ("_expires_at", "_header", "_is_copied", "_is_expired", "_subscribers", "owed", "row")  # fmt: skip
 
-    def postpone(self, error: str) -> None:
-        """Make no copy now, and only release the message for a later attempt."""
-        self._steps = []
-        self._error = error
+    def __init__(self, row: TaskRow, subscribers: Subscribers) -> None:
+        self.row = row
+        self._subscribers = subscribers
+        header = job_header_of(row.optional)
+        self._header = fields_of(header) if header and isinstance(header, bytes) else {}
+        self.owed = [*subscribers.by_queue]
+        if EXPECTED in self._header and subscribers.now_ms < row.created + HOLD_MS:
+            self.owed += self._missing()
+        self._is_copied = self._is_expired = False
+        if OWED in self._header and (listed := self._field(OWED, _decode_queues)) is not None:
+            still_owed = set(listed)
+            self.owed = [queue for queue in self.owed if queue in still_owed]
+            self._is_copied = row.err != _WAITS_UNCOPIED
+        self._expires_at = 0
+        if expires_ms := expires_ms_of(row.optional):
+            latest = row.modified + expires_ms
+            self._expires_at = min(self._field(_EXPIRES_AT, _decode_time) or latest, latest)
+            if self.owed and self._expires_at <= subscribers.now_ms:
+                self.owed, self._is_expired = [], True
 
-    def step(self) -> op.Modify:
-        """Return the next modification."""
-        row = self._row
-        self._copies = [self._copy(queue) for queue in self._steps[0]] if self._steps else []
-        owed = [queue for queues in self._steps[1:] for queue in queues] + list(self._refused)
-        if self._error is not None:
-            change = _retry(row, self._error, MAX_POSTPONE_MS if self._error else MAX_RETRY_MS)
-        elif not owed:
-            change = self._completion()
-        elif self._copies:
-            options = op.ChangeOptions(job_header=self._header_with(owed))
-            change = op.Change(row.id, row.version, None, op.LEASE, LEASE_MS, options=options)
-        else:
-            error = _REFUSES.join(next(iter(self._refused.items())))
-            options = op.ChangeOptions(job_header=self._header_with(owed), log=_tail(self._log))
-            change = _retry(row, error, MAX_RETRY_MS)._replace(options=options)
-        return op.Modify(None, CLAIMANT, self._copies, [change])
+    def _missing(self) -> list[str]:
+        expected = (self._field(EXPECTED, _decode_queues) or [])[:MAX_SUBSCRIBERS]
+        missing = [queue for queue in expected if queue not in self._subscribers.by_queue]
+        return [*filter(can_subscribe, dict.fromkeys(missing))] if missing else missing
 
-    def goes_on(self, outcome: Outcome) -> bool:
-        """Note the outcome of a step, and return whether another one is needed.
+    def _field(self, name: str, decode: Callable[[Raw], T]) -> T | None:
+        try:
+            return decode(self._header[name])
+        except (KeyError, MsgspecError):
+            return None
 
-        After a version conflict or an outage, none is. The message is claimed again when its lease has expired.
-        """
-        if isinstance(outcome, Modified):
-            del self._steps[:1]
-            if not (self._copies and (self._steps or self._refused)):
-                return False
-            self._row = self._row._replace(version=outcome.changed[0].version)
-            self._log += _lines_of(self._copies)
-            self._is_continued = True
-        elif not isinstance(outcome, Refused) or outcome.code == "dependency" or self._error == "":
-            return False
-        elif not self._steps:
-            # The topic's own quota has no room for an error or a header. A release without them adds nothing. Do not
-            # let the lease expire instead, because too many of those would dead-letter the message.
-            self.postpone("")
-        elif len(queues := self._steps.pop(0)) > 1:
-            self._steps[:0] = queues[: len(queues) // 2], queues[len(queues) // 2 :]
-        else:
-            self._refused[queues[0]] = outcome.detail
-        return True
+    def step(
+        self, to: Container[str], new_id: Callable[[], str], park_ms: int
+    ) -> tuple[list[op.Insert], op.Change]:
+        """Return the copies that are owed to the queues ``to``, and the change that completes or parks the message."""
+        row = self.row
+        expires_ms = self._expires_at and self._expires_at - self._subscribers.now_ms
+        optional = fields_of_copy(row.queue, headers_of(row.optional), self._header, expires_ms)
+        copies = [
+            op.Insert(
+                queue,
+                new_id(),
+                value=row.data,
+                encoding=row.encoding,
+                priority=row.priority,
+                is_new_id=True,
+                group=row.group,
+                optional=optional,
+            )
+            for queue in self.owed
+            if queue in to
+        ]
+        # Leave out the ids of the copies. With them, any reader of the topic could probe another team's jobs.
+        log = "\n".join([f"copied to {copy.queue}" for copy in copies]).encode()[-MAX_LOG_BYTES:]
+        if len(copies) == len(self.owed):
+            return copies, self._completion(log)
+        rest = [queue for queue in self.owed if queue not in to]
+        return copies, self._parking(rest, log, park_ms)
 
-    def _copy(self, queue: str) -> op.Insert:
-        """Return a subscriber's copy. Its kind, ``keep`` and ``expires`` are those that the subscriber has declared."""
-        row = self._row
-        return op.Insert(
-            queue,
-            self._new_id(),
-            value=row.data,
-            encoding=row.encoding,
-            priority=row.priority,
-            is_new_id=True,
-            group=row.group,
-            optional=self._optional,
-        )
+    def parking(self, park_ms: int) -> op.Change:
+        """Return the change that parks the message without making a copy."""
+        return self._parking(self.owed, b"", park_ms)
 
-    def _completion(self) -> op.Change:
-        row = self._row
-        log = self._log + _lines_of(self._copies)
-        options = op.ChangeOptions(
-            completes=True,
-            job_header=self._header_with([]) if self._is_continued else None,
-            log=_tail(log or ("" if self._is_continued else NO_SUBSCRIBER)),
-        )
+    def _parking(self, owed: list[str], log: bytes, park_ms: int) -> op.Change:
+        fields: dict[str, object] = {**self._header, OWED: owed}
+        if self._expires_at:
+            fields[_EXPIRES_AT] = self._expires_at
+        options = op.ChangeOptions(job_header=json.encode(fields), log=log)
+        err = _WAITS if log or self._is_copied else _WAITS_UNCOPIED
+        return plain_parking(self.row, park_ms)._replace(err=err, options=options)
+
+    def _completion(self, log: bytes) -> op.Change:
+        row = self.row
+        if self._is_expired:
+            log = _EXPIRED.encode()
+        elif not (log or self._is_copied):
+            log = NO_SUBSCRIBER.encode()
+        header = None
+        if OWED in self._header:
+            names = [name for name in self._header if name not in (OWED, _EXPIRES_AT)]
+            header = json.encode({name: self._header[name] for name in names})
+        options = op.ChangeOptions(completes=True, job_header=header, log=log)
         keep_ms = KEYED_KEEP_MS if key_of(row.optional) else 0
         return op.Change(row.id, row.version, None, op.DELAY, keep_ms, options=options)
 
-    def _header_with(self, owed: list[str]) -> bytes:
-        fields: dict[str, object] = {k: field for k, field in self._header.items() if k != OWED}
-        return json.encode(fields | {OWED: owed} if owed else fields)
+
+def fields_of_copy(
+    topic: str, headers: bytes, job_header: dict[str, Raw], expires_ms: int = 0
+) -> OptionalTuple:
+    """Return the optional fields of a copy of a message with these headers.
+
+    A copy also has the message's value, encoding, priority and group. Its kind and ``keep`` are those that the
+    subscriber has declared.
+    """
+    if RESERVED_HEADER_PREFIX.encode() in headers:
+        # raftq's own headers concern only the message. But a cleanup stays shielded, whoever carries it out.
+        kept = {
+            name: text
+            for name, text in fields_of(headers).items()
+            if name == SHIELD_HEADER or not name.startswith(RESERVED_HEADER_PREFIX)
+        }
+        headers = json.encode(kept) if kept else b""
+    fields = {META: job_header[META], TOPIC: topic} if META in job_header else {TOPIC: topic}
+    return with_fields((), headers=headers, job_header=json.encode(fields), expires_ms=expires_ms)
 
 
-def fields_of_copy(topic: str, headers: bytes, job_header: dict[str, Raw]) -> OptionalTuple:
-    """Return the optional fields of a copy of a message with these headers."""
-    copied = {META: job_header[META]} if META in job_header else {}
-    header = json.encode(copied | {TOPIC: topic})
-    return with_fields((), headers=_without_shield(headers), job_header=header)
+def plain_parking(row: TaskRow, park_ms: int) -> op.Change:
+    """Return the change that parks a message, and leaves its header as it is."""
+    err = None if row.err else _WAITS
+    return op.Change(row.id, row.version, None, op.DELAY, park_ms, err=err)
 
 
-def owed_by(row: TaskRow) -> list[str] | None:
-    """Return the queues that still need a copy of a message, or None if its delivery has not begun."""
-    owed = _header_of(row).get(OWED)
-    try:
-        return None if owed is None else _decode_owed(owed)
-    except MsgspecError:
-        return None
-
-
-def refusal_in(error: str) -> tuple[str, str]:
-    """Split the error of a waiting message into the subscriber that has refused its copy, or "", and the reason."""
-    queue, found, reason = error.partition(_REFUSES)
-    return (queue, reason) if found else ("", error)
-
-
-def _retry(row: TaskRow, error: str, max_delay_ms: int) -> op.Change:
-    delay_ms = min(FIRST_RETRY_MS << min(max(row.attempt, 0), 32), max_delay_ms)
+def postponement(row: TaskRow) -> op.Change:
+    """Return a release that adds no data, and so is never refused. Expired leases would dead-letter the message."""
+    delay_ms = min(1_000 << min(max(row.attempt, 0), 32), _MAX_POSTPONE_MS)
     attempt = min(row.attempt + 1, MAX_ATTEMPT)
-    err = error[:MAX_ERROR_CHARS] or None
-    return op.Change(row.id, row.version, None, op.DELAY, delay_ms, attempt=attempt, err=err)
+    return op.Change(row.id, row.version, None, op.DELAY, delay_ms, attempt=attempt)
 
 
-def _header_of(row: TaskRow) -> dict[str, Raw]:
-    header = job_header_of(row.optional)
-    return fields_of(header) if header and isinstance(header, bytes) else {}
+def is_parked(row: TaskRow) -> bool:
+    """Return whether the relay has put a delayed message aside. A publisher can write an error, but no claim."""
+    return bool(row.err and row.claims and not row.claimant)
 
 
-def _without_shield(headers: bytes) -> bytes:
-    """Remove the header that concerns only the message's own place in a workflow."""
-    if SHIELD_HEADER.encode() not in headers:
-        return headers
-    kept = {name: text for name, text in fields_of(headers).items() if name != SHIELD_HEADER}
-    return json.encode(kept) if kept else b""
+def has_header_on_disk(row: TaskRow) -> bool:
+    """Return whether a query has left out the header. A ``Message`` of such a row may owe fewer or other copies."""
+    return isinstance(job_header_of(row.optional), Stored)
 
 
-def _lines_of(copies: list[op.Insert]) -> str:
-    return "".join([f"copied to {copy.queue} as {copy.id}\n" for copy in copies])
-
-
-def _tail(log: str) -> bytes:
-    return log.rstrip().encode()[-MAX_LOG_BYTES:]
+def copy_bytes(row: TaskRow) -> int:
+    """Return about how much one copy adds to the log."""
+    optional = row.optional
+    return len(row.value) + len(headers_of(optional)) + len(job_header_of(optional)) + _COPY_BYTES

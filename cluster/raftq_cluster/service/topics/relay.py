@@ -1,54 +1,51 @@
 """Copy the messages of topics to their subscribers, in the background.
 
-The relay is a consumer of the topics' queues; ``delivery`` plans what it writes for each message. It reads the
-subscriptions after the claim, so they include all that were stored before the message was.
+The relay is a consumer of the topics' queues; ``delivery`` plans what it writes. A claimed message gets one try, for
+all subscribers that are not behind. If it still owes a copy after that, it is parked, and ``lanes`` takes over.
 
 The relay sleeps until ``Waiters`` reports a claimable message. It uses a timer only while there is such a message that
 this node may not claim, because nothing reports that a node has become the leader.
-
-Before log format 2, messages wait. An old node knows no topics, so their queues may still be those of an old program.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from raftq.wire.jobs import record_id
-from raftq.wire.names import FUNCTIONS_SUFFIX
-from raftq_cluster.backends.api import Backend, ReadResult
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Modified, NotDone, Refused, TaskRow
-from raftq_cluster.core.queries import Docs, DueQueues, Query, T
-from raftq_cluster.core.rules import TOPICS
+from raftq_cluster.core.outcomes import Modified, TaskRow
+from raftq_cluster.core.queries import DueQueues
+from raftq_cluster.core.request_header import AS_NEW_WORK
 from raftq_cluster.process_memory import wait_any
-from raftq_cluster.service.api import Shards
-from raftq_cluster.service.consumer import Consumer, Writer
-from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.topics import stored
-from raftq_cluster.service.topics.delivery import CLAIMANT, MAX_STEP_BYTES, Delivery
+from raftq_cluster.service.consumer import Consumer
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.topics.delivery import (
+    CLAIMANT,
+    MAX_STEP_BYTES,
+    Message,
+    copy_bytes,
+    plain_parking,
+    postponement,
+)
+from raftq_cluster.service.topics.lanes import Lanes
+from raftq_cluster.service.topics.subscribers import Subscribers
+from raftq_cluster.service.topics.topic_store import TopicStore
 from raftq_cluster.service.waiters import Waiters
 
 RETRY_S: Final = 0.1
-_RECORD: Final = b'{"external":true}'
 _DUE: Final = DueQueues(of_topics=True)
 
 
-class _Service(Writer, Protocol):
-    shards: Shards | None
-
-    async def read(self, query: Query[T]) -> ReadResult[T]: ...
-
-
 class Relay(Consumer):
-    """Delivers the messages of this node's shard. With shards, ``service`` must be the one that routes requests."""
+    """Delivers the due messages of this node's shard. The caller must also run ``lanes``."""
 
     claimant = CLAIMANT
     failure_text = "the messages of topics cannot be delivered"
-    _service: _Service
 
-    def __init__(self, backend: Backend, service: _Service, waiters: Waiters) -> None:
-        super().__init__(backend, service)
+    def __init__(self, store: TopicStore, waiters: Waiters) -> None:
+        super().__init__(store.backend, store.service)
+        self.lanes = Lanes(store)
+        self._store = store
         self._waiters = waiters
         self._woken: asyncio.Future[None] | None = None
         self._is_idle = False  # whether the last query has found no claimable message
@@ -69,6 +66,7 @@ class Relay(Consumer):
             self._waiters.watch_topics(None)
 
     def _wake(self) -> None:
+        self.lanes.note_messages()
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
@@ -78,67 +76,71 @@ class Relay(Consumer):
         topics = (await backend.read(_DUE, stale=True)).value if backend.has_messages() else ()
         self._is_idle = not topics
         # Unlike the scheduler, go on if the store is full. It may be full of messages, which only the relay removes.
-        if topics and self._is_leader() and backend.load().log_format >= TOPICS.log_format:
-            return topics
-        return ()
+        return topics if topics and self._store.is_relaying() else ()
 
     async def _advance(self, rows: tuple[TaskRow, ...]) -> None:
-        deliveries = deque[Delivery]()
-        for topic in dict.fromkeys([row.queue for row in rows]):
-            deliveries += await self._plan(topic, [row for row in rows if row.queue == topic])
-        while deliveries:
-            taken = _take_some(deliveries)
-            _, outcomes = await self._service.run([delivery.step() for delivery in taken])
-            pairs = zip(taken, outcomes, strict=True)
-            deliveries += [delivery for delivery, outcome in pairs if delivery.goes_on(outcome)]
+        by_topic: dict[str, list[TaskRow]] = {}
+        for row in rows:
+            by_topic.setdefault(row.queue, []).append(row)
+        for topic, claimed in by_topic.items():
+            try:
+                subscribers = await self._store.subscribers(topic)
+            except Refusal:
+                await self._park_plainly(claimed)
+                self.lanes.scan_soon(topic)
+                continue
+            waiting = deque([Message(row, subscribers) for row in claimed])
+            while waiting:
+                await self._try_some(topic, waiting, subscribers)
 
-    async def _plan(self, topic: str, rows: Sequence[TaskRow]) -> list[Delivery]:
-        new_id = self._service.new_id
-        try:
-            subscribers = await self._subscribers(topic)
-        except Refusal as refusal:
-            deliveries = [Delivery(row, (), new_id) for row in rows]
-            for delivery in deliveries:
-                delivery.postpone(refusal.detail)
-            return deliveries
-        active = [subscriber.queue for subscriber in subscribers if not subscriber.held_until]
-        held = [subscriber.queue for subscriber in subscribers if subscriber.held_until]
-        return [Delivery(row, active, new_id, held) for row in rows]
+    async def _try_some(
+        self, topic: str, waiting: deque[Message], subscribers: Subscribers
+    ) -> None:
+        """Give the first messages their try. Take only as many as fit into a log entry of a moderate size."""
+        to = set(subscribers.by_queue).difference(subscribers.barred, self.lanes.behind(topic))
+        park_ms, new_id = self._store.park_ms(), self._service.new_id
+        tried, modifies, failed = [], [], []
+        size_bytes = 0
+        while waiting and size_bytes < MAX_STEP_BYTES:
+            message = waiting.popleft()
+            count = len(to.intersection(message.owed))
+            copies_bytes = count * copy_bytes(message.row)
+            if (message.owed and not count) or (count > 1 and copies_bytes > MAX_STEP_BYTES):
+                failed.append(message)
+                continue
+            copies, change = message.step(to, new_id, park_ms)
+            tried.append(message)
+            modifies.append(op.Modify(AS_NEW_WORK, CLAIMANT, copies, [change]))
+            size_bytes += copies_bytes
+        for message, outcome in zip(tried, await self._store.write(modifies), strict=True):
+            if not isinstance(outcome, Modified):
+                failed.append(message)
+            elif not to.issuperset(message.owed):
+                rest = [queue for queue in message.owed if queue not in to]
+                self.lanes.add(message.row, rest, subscribers)
+        if failed:
+            await self._park(failed, subscribers)
 
-    async def _subscribers(self, topic: str) -> Sequence[stored.Subscription]:
-        """Return the queues that subscribe to a topic. Raises ``Refusal`` if its messages must wait."""
-        query = stored.docs_query(topic)
-        if self._service.shards is None:
-            # This node has just applied the claim, so its own state is recent enough.
-            found = await self._backend.read(query, stale=True)
-        else:
-            found = await self._service.read(query)
-        subscribers = stored.subscriptions_in(found.value, self._backend.now_ms())
-        failure = await self._declare(topic)
-        if failure is not None and not subscribers:  # the history would not have the messages
-            raise refusal_of(failure)
-        return subscribers
+    async def _park(self, messages: Sequence[Message], subscribers: Subscribers) -> None:
+        by_id = {message.row.id: message for message in messages}
+        rows = [message.row for message in messages]
+        # A list of subscribers in each message of a full store could use up its headroom.
+        if not self._service.is_full():
+            park_ms = self._store.park_ms()
+            rows = await self._change_each(rows, lambda row: by_id[row.id].parking(park_ms))
+        await self._park_plainly(rows)
+        for message in messages:
+            self.lanes.add(message.row, message.owed, subscribers)
 
-    async def _declare(self, topic: str) -> Refused | NotDone | None:
-        """Give a topic a function record unless it has one. Its messages then have an order and a history."""
-        path, _, name = topic.rpartition("/")
-        query = Docs(path + FUNCTIONS_SUFFIX, (), name, "", "", 1, omit_values=True)
-        if (await self._backend.read(query, stale=True)).value:
-            return None
-        record = op.DocInsert(query.namespace, name, "", record_id(name), value=_RECORD)
-        more = op.More(docs=op.DocParts(inserts=[record]))
-        _, (outcome,) = await self._service.run([op.Modify(None, CLAIMANT, more=more)])
-        if isinstance(outcome, Modified) or (await self._backend.read(query, stale=True)).value:
-            return None
-        assert isinstance(outcome, Refused | NotDone)
-        return outcome
+    async def _park_plainly(self, rows: Sequence[TaskRow]) -> None:
+        park_ms = self._store.park_ms()
+        rows = await self._change_each(rows, lambda row: plain_parking(row, park_ms))
+        await self._change_each(rows, postponement)
 
-
-def _take_some(deliveries: deque[Delivery]) -> list[Delivery]:
-    """Remove and return the first deliveries, whose next steps together fit into a log entry of a moderate size."""
-    taken = []
-    size_bytes = 0
-    while deliveries and size_bytes < MAX_STEP_BYTES:
-        size_bytes += deliveries[0].step_bytes
-        taken.append(deliveries.popleft())
-    return taken
+    async def _change_each(
+        self, rows: Sequence[TaskRow], change: Callable[[TaskRow], op.Change]
+    ) -> list[TaskRow]:
+        """Change each message, and return those for which that has failed."""
+        modifies = [op.Modify(None, CLAIMANT, (), [change(row)]) for row in rows]
+        pairs = zip(rows, await self._store.write(modifies), strict=True)
+        return [row for row, outcome in pairs if not isinstance(outcome, Modified)]

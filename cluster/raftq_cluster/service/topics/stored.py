@@ -72,8 +72,17 @@ def check_subscription(topic: str, queue: str) -> None:
         raise Refusal(
             "invalid", f"{topic} is no topic: write /APP/raftq-topics/NAME", field="topic"
         )
-    if is_topic(queue) or not is_function(queue):
+    if not can_subscribe(queue):
         raise Refusal("invalid", f"{queue} cannot subscribe: write /APP/FUNCTION", field="queue")
+
+
+def can_subscribe(queue: str) -> bool:
+    """Return whether a name is that of a function which can have a subscription."""
+    try:
+        check_queue(queue)
+    except Refusal:
+        return False
+    return is_function(queue) and not (is_topic(queue) or queue.endswith("*"))
 
 
 def valid_docs(docs: Iterable[DocRow]) -> list[DocRow]:
@@ -87,6 +96,7 @@ def subscriptions_in(docs: Iterable[DocRow], now_ms: int) -> list[Subscription]:
     return [subscription for subscription in found if not subscription.has_expired(now_ms)]
 
 
+@lru_cache(MAX_SUBSCRIPTIONS)
 def subscription_of(doc: DocRow) -> Subscription:
     """Return what a doc stores. The topic and the queue are its keys, whatever its value."""
     try:

@@ -8,7 +8,7 @@ from tests.support.in_process.topics import MAIL, PAID, POINTS, topic_node
 
 from raftq.wire.durations import HOUR_MS
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.topics.expired_holds import INTERVAL_S
+from raftq_cluster.service.topics.janitor import INTERVAL_S
 from raftq_cluster.service.topics.stored import HOLD_MS, NAMESPACE
 
 pytestmark = pytest.mark.asyncio
@@ -52,7 +52,7 @@ async def test_hold_expires_with_its_messages_however_often_it_is_repeated(node)
     await node.after(HOLD_MS - 1)
     assert not await unsubscribe(node)
     await node.subscribe(MAIL, in_code=True, held=True)
-    await node.after(HOUR_MS)
+    await node.after(3_000)
     assert await holds(node) == {POINTS: 0}
     assert await node.tasks(PAID) == await node.tasks(MAIL) == []
 

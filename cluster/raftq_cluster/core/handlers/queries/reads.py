@@ -540,6 +540,15 @@ def _due_queues(state: State, query: queries.DueQueues, _: int) -> tuple[str, ..
     return tuple(islice(due, MAX_ROWS)) if queues else None
 
 
+def _busy_topics(state: State, _query: queries.BusyTopics, _: int) -> dict[str, bool]:
+    busy = (
+        (queue.name, bool(queue.retrying))
+        for queue in state.topic_queues.values()
+        if queue.retrying or queue.held or queue.is_closed or queue.claimable_count(state.now_ms)
+    )
+    return dict(islice(busy, MAX_ROWS))
+
+
 def _topic_names(state: State, _query: queries.TopicNames, _: int) -> list[str]:
     names = dict.fromkeys([*state.topic_queues, *filter(is_topic, state.docs.functions)])
     return [name for name in names if not state.prefixes.is_closed(name)]
@@ -572,6 +581,7 @@ HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Workflows: workflow_list.workflows,
     queries.DeadChildren: _dead_children,
     queries.DueQueues: _due_queues,
+    queries.BusyTopics: _busy_topics,
     queries.TopicNames: _topic_names,
     queries.Digest: _digest,
 }

@@ -1,0 +1,43 @@
+"""The subscribers of a topic, and which of them must get no copy now."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftq_cluster.service.copy_checks import CopyChecks
+from raftq_cluster.service.topics.stored import Subscription
+
+_HELD: Final = "the current code has no such on=, so its messages wait for a rollback"
+_REVOKED: Final = "the token that has subscribed it may no longer read the topic"
+
+
+class Subscribers:
+    """The subscribers of one topic at the time ``now_ms``.
+
+    Attributes:
+        by_queue: all of them.
+        barred: the reason for each that must get no copy now, whether or not it has room.
+    """
+
+    __slots__ = ("barred", "by_queue", "now_ms")
+
+    def __init__(
+        self, subscriptions: Iterable[Subscription], checks: CopyChecks, now_ms: int
+    ) -> None:
+        self.by_queue = {subscription.queue: subscription for subscription in subscriptions}
+        self.now_ms = now_ms
+        self.barred = {
+            queue: reason
+            for queue, subscription in self.by_queue.items()
+            if (reason := why_barred(subscription, checks))
+        }
+
+    def may_copy_to(self, queue: str) -> bool:
+        """Return whether a queue has subscribed, and is not barred."""
+        return queue in self.by_queue and queue not in self.barred
+
+
+def why_barred(subscription: Subscription, checks: CopyChecks) -> str:
+    """Return why a subscriber must get no copy now, or ""."""
+    if subscription.held_until:
+        return _HELD
+    return "" if checks.may_read(subscription.set_by, subscription.topic) else _REVOKED
