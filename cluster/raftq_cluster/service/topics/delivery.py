@@ -48,8 +48,10 @@ _WAITS_UNCOPIED: Final = "waits for its first copy"
 _EXPIRES_AT: Final = (
     "expires_at"  # in the header of a parked message, whose arrival time has changed
 )
+_OWED_IN: Final = "owed_in"  # in that header too: its topic. A node of 0.2.0 leaves it out
 _EXPIRED: Final = "it has expired before each subscriber had a copy"
 _decode_queues: Final = json.Decoder(list[str]).decode
+_decode_topic: Final = json.Decoder(str).decode
 _decode_time: Final = json.Decoder(int).decode
 
 
@@ -71,7 +73,7 @@ class Message:
         if EXPECTED in self._header and subscribers.now_ms < row.created + HOLD_MS:
             self.owed += self._missing()
         self._is_copied = self._is_expired = False
-        if OWED in self._header and (listed := self._field(OWED, _decode_queues)) is not None:
+        if OWED in self._header and (listed := self._listed()) is not None:
             still_owed = set(listed)
             self.owed = [queue for queue in self.owed if queue in still_owed]
             self._is_copied = row.err != _WAITS_UNCOPIED
@@ -81,6 +83,11 @@ class Message:
             self._expires_at = min(self._field(_EXPIRES_AT, _decode_time) or latest, latest)
             if self.owed and self._expires_at <= subscribers.now_ms:
                 self.owed, self._is_expired = [], True
+
+    def _listed(self) -> list[str] | None:
+        """Return ``owed``, unless the message has brought it along from another topic."""
+        is_own = self._field(_OWED_IN, _decode_topic) in (None, self.row.queue)
+        return self._field(OWED, _decode_queues) if is_own else None
 
     def _missing(self) -> list[str]:
         expected = (self._field(EXPECTED, _decode_queues) or [])[:MAX_SUBSCRIBERS]
@@ -126,7 +133,7 @@ class Message:
         return self._parking(self.owed, b"", park_ms)
 
     def _parking(self, owed: list[str], log: bytes, park_ms: int) -> op.Change:
-        fields: dict[str, object] = {**self._header, OWED: owed}
+        fields: dict[str, object] = {**self._header, OWED: owed, _OWED_IN: self.row.queue}
         if self._expires_at:
             fields[_EXPIRES_AT] = self._expires_at
         options = op.ChangeOptions(job_header=json.encode(fields), log=log)
@@ -141,7 +148,7 @@ class Message:
             log = NO_SUBSCRIBER.encode()
         header = None
         if OWED in self._header:
-            names = [name for name in self._header if name not in (OWED, _EXPIRES_AT)]
+            names = [name for name in self._header if name not in (OWED, _OWED_IN, _EXPIRES_AT)]
             header = json.encode({name: self._header[name] for name in names})
         options = op.ChangeOptions(completes=True, job_header=header, log=log)
         keep_ms = KEYED_KEEP_MS if key_of(row.optional) else 0
