@@ -161,8 +161,6 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
                 given & {"id", "key"}
                 and given & {"group", "err", "error", "origin", "key_prefix", "since", "text"}
             )
-        case "/v1/rerun":
-            return "to" in given  # it needs a valid queue, and the id of a message
         case "/v1/move-tasks":
             return fields.get("queue") == fields.get("to")
         case "/v1/delete-tasks":
@@ -194,7 +192,7 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:  # noqa: C901, PLR09
             return not is_topic(topic) or is_topic(queue) or not is_function(queue)
         case "/v1/modify" | "/v1/modify-and-claim":
             return has_invalid_part(fields.get("modify", fields))
-    return has_invalid_job_filter(case.path, given)
+    return has_invalid_job_filter(case.path, given) or (case.path == "/v1/rerun" and "to" in given)
 
 
 def has_invalid_part(modification: Any) -> bool:
