@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.chaos.availability import Span
+from tests.chaos.deploys import SUBSCRIBERS
 from tests.chaos.starvation import Delay, patience
 from tests.checkers.history import HARNESS_ERROR
 from tests.support.processes.node import REPOSITORY, child_environment
@@ -60,9 +61,10 @@ def _has_started(lines: Path) -> bool:
     """Return whether the application has started working, according to its output file ``lines``.
 
     The application prints a line when a job runs or a call ends. Its "enqueued" lines are ignored, because it can
-    enqueue jobs before its worker is up.
+    enqueue jobs before its worker is up. So are the lines of ``deploys``, which has its own workers.
     """
-    return any(not line.startswith('["enqueued"') for line in lines.read_text().splitlines())
+    started = ('["run"', '["start"', '["call"')
+    return any(line.startswith(started) for line in lines.read_text().splitlines())
 
 
 @dataclass
@@ -75,6 +77,10 @@ class Application:
     # Maps each strictly ordered group to the sequence numbers of its jobs, in the order in which the jobs started. The
     # job that should start first has the number 0.
     starts: dict[str, list[int]] = field(default_factory=dict)
+    published: list[int] = field(default_factory=list)  # the numbers of the acknowledged messages
+    # The ids of the jobs that each subscriber has got for each message.
+    copies: dict[tuple[str, int], set[str]] = field(default_factory=dict)
+    is_drained: bool = False  # whether no message or copy was left in the end
     exit_code: int | None = 0  # None if the application had to be killed
 
     @asynccontextmanager
@@ -119,6 +125,13 @@ class Application:
             elif kind == "start":
                 group, position = fields
                 self.starts.setdefault(group, []).append(position)
+            elif kind == "published":
+                self.published += fields
+            elif kind == "copy":
+                subscriber, number, job = fields
+                self.copies.setdefault((subscriber, number), set()).add(job)
+            elif kind == "drained":
+                self.is_drained = True
             else:
                 self.runs.update(fields)
 
@@ -129,6 +142,7 @@ class Application:
         elif self.exit_code:
             yield f"{HARNESS_ERROR}the application exited with code {self.exit_code}"
         yield from self._scheduling_violations()
+        yield from self._delivery_violations()
         for name, count in self.runs.items():
             if count > 1:
                 yield f"repeated work: {name} ran {count} times"
@@ -162,6 +176,15 @@ class Application:
             if jobs != list(range(len(jobs))):
                 yield f"reordered: the jobs of {group} started in the order {starts}"
 
+    def _delivery_violations(self) -> Iterator[str]:
+        """Yield a violation unless each acknowledged message has given each subscriber exactly one job."""
+        for (subscriber, number), jobs in self.copies.items():
+            if len(jobs) > 1:
+                yield f"message doubled: {subscriber} got {len(jobs)} jobs for message {number}"
+        for subscriber in SUBSCRIBERS if self.is_drained else ():
+            if missed := [it for it in self.published if (subscriber, it) not in self.copies]:
+                yield f"message missed: {subscriber} got no job for the messages {missed}"
+
     def evidence(self, spans: Sequence[Span], excused: Sequence[Span]) -> Counter[str]:
         """Count the calls and jobs that were checked, so that the report can tell which guarantees were tested."""
         checked = [call for call in self.calls if call.faults(spans) and not call.faults(excused)]
@@ -172,6 +195,7 @@ class Application:
                 "jobs and steps": len(self.runs),
                 "competing jobs": len(self.runs.keys() & self.enqueued),
                 "strict groups": sum(any(starts) for starts in self.starts.values()),
+                "published messages": len(self.published),
             }
         )
 

@@ -48,6 +48,8 @@ GUARANTEES: Final = (
     Guarantee("Work on a healthy worker runs once", "jobs and steps", ("repeated work",)),
     Guarantee("Every job gets its turn", "competing jobs", ("starved",)),
     Guarantee("The jobs of a strict group run in order", "strict groups", ("reordered",)),
+    Guarantee("A subscriber gets each message once, across deploys", "published messages",
+              ("message missed", "message doubled")),
     Guarantee("A schedule runs each of its times at most once", "scheduled runs",
               ("time run twice", "run without a time", "runs overlap")),
     Guarantee("No schedule stops", "schedules that ran after faults", ("schedule stopped", "time missed")),

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 from unittest import mock
 
+from raftq_cluster.apis import subscriptions
 from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.wrapper import RaftWrapper
 from raftq_cluster.core.machine import Machine
@@ -30,6 +31,11 @@ def commit_alone(patch: Any) -> None:
         send_round(self)
 
     patch(Consensus, "send_round", alone)
+
+
+def drop_held_messages(patch: Any) -> None:
+    """End a subscription as soon as a deploy removes it, so that a rollback misses messages."""
+    patch(subscriptions, "HOLD_MS", 1)
 
 
 def elect_late(patch: Any) -> None:
@@ -54,6 +60,7 @@ def expire_by_the_wall_clock(patch: Any) -> None:
 
 MUTANTS: Final[dict[str, Callable[[Any], None]]] = {
     "commit_alone": commit_alone,
+    "drop_held_messages": drop_held_messages,
     "elect_late": elect_late,
     "expire_by_the_wall_clock": expire_by_the_wall_clock,
     **{name: bug.apply for name, bug in simulated.MUTANTS.items() if name not in _SIMULATED_ONLY},

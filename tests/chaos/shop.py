@@ -1,6 +1,7 @@
 """The application of a chaos run: jobs, batch jobs, a workflow and a stream, with default timeouts and leases.
 
-Polling jobs, strictly ordered jobs and a group of slow jobs test that no job is starved or reordered.
+Polling jobs, strictly ordered jobs and a group of slow jobs test that no job is starved or reordered. ``deploys``
+adds a topic whose subscriber is deployed and rolled back.
 
 usage: python -m tests.chaos.shop PATH HOST:PORT...|URL...
 
@@ -15,13 +16,16 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
 from typing import Final
 
 import raftq
 from raftq_cluster.core.wide_claims import MAX_NARROW_QUEUES
+from tests.chaos.deploys import Deploys
 
 STEP_S: Final = 2.0  # a workflow step is slow, so that nearly every fault hits a running step
 BETWEEN_CALLS_S: Final = 0.2
@@ -208,11 +212,15 @@ def main(prefix: str, *addresses: str) -> None:
         for call in (shop.job, shop.batch, shop.workflow, shop.stream, *turns):
             callers.append(threading.Thread(target=repeat, args=(call, path, is_over)))
             callers[-1].start()
-    sys.stdin.read()
-    is_over.set()
+    with ThreadPoolExecutor(1) as thread:
+        deploying = thread.submit(asyncio.run, Deploys(f"{prefix}s", url, record, is_over).run())
+        sys.stdin.read()
+        is_over.set()
     for caller in callers:
         caller.join()
-    os._exit(0)  # exit without waiting for the worker threads
+    if error := deploying.exception():
+        traceback.print_exception(error)
+    os._exit(1 if error else 0)  # exit without waiting for the worker threads
 
 
 if __name__ == "__main__":

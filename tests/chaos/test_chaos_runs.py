@@ -62,6 +62,7 @@ def test_chaos_run_finds_no_violation(
     assert re.search(r"^ok +No schedule stops", result.stdout, re.MULTILINE)
     assert re.search(r"^ok +Every job gets its turn", result.stdout, re.MULTILINE)
     assert re.search(r"^ok +The jobs of a strict group", result.stdout, re.MULTILINE)
+    assert re.search(r"^ok +A subscriber gets each message", result.stdout, re.MULTILINE)
     assert not (tmp_path / "out").exists()  # a passing run deletes its files
     assert "<h2>Memory (MiB)</h2>" in (tmp_path / "report.html").read_text()
 

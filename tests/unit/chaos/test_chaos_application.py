@@ -67,6 +67,17 @@ def test_findings_report_reordered_strict_group_even_after_an_outage(starts, is_
     assert kinds == ["reordered"] * is_reordered
 
 
+@pytest.mark.parametrize(
+    ("jobs", "kinds"), [("bb", []), ("", ["message missed"]), ("bc", ["message doubled"])]
+)
+def test_findings_require_one_job_for_each_message_and_subscriber(jobs, kinds):
+    application = Application()
+    application.read('["drained"]\n["published", 7]\n["copy", "audit", 7, "a"]')
+    for job in jobs:
+        application.read(f'["copy", "ledger", 7, "{job}"]')
+    assert [it.partition(":")[0] for it in application.findings([])] == kinds
+
+
 def test_findings_report_job_that_has_not_run_after_healing():
     application = Application()
     application.read('["run", "a"]\n["enqueued", "a", "b"]')
