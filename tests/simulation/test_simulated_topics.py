@@ -19,7 +19,7 @@ from tests.support.samples import bounded
 
 pytestmark = pytest.mark.slow
 SECONDS: Final = 20.0  # short enough that the run skips the backlog phase
-# After healing, a lease must expire, which an outage extends, and then a message's backoff must pass.
+# After healing, a lease must expire, which an outage extends.
 RECOVERY_S: Final = 180.0
 TOPIC: Final = "/shop/raftq-topics/paid"
 FULL: Final = "/team/full"  # takes no more copies until the faults are healed
@@ -97,11 +97,14 @@ def test_relay_gives_each_subscriber_one_copy_under_faults(seed: int) -> None:
 
 
 @pytest.mark.weekly
-@pytest.mark.parametrize("owed", [None, []], ids=["repeats", "loses"])
+@pytest.mark.parametrize("owed", [["/team/a"], []], ids=["misdirects", "loses"])
 def test_topic_checks_catch_a_relay_that_forgets_who_is_owed(
-    owed: list[str] | None, monkeypatch: pytest.MonkeyPatch
+    owed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delivery, "owed_by", lambda row: owed if row.attempt else None)
+    decode = delivery._decode_queues
+    monkeypatch.setattr(
+        delivery, "_decode_queues", lambda text: owed if decode(text) == [FULL] else decode(text)
+    )
     with simulation_environment():
         violations = TopicSimulation(1, faults=()).run().violations
     assert violations[0].startswith("wrong copies")

@@ -23,6 +23,9 @@ from raftq_cluster.service.topics.topic_store import TopicStore
 SURVEY_S: Final = 1.0  # between two searches for topics with parked messages
 # The same while all messages are delayed or paused. A prefix can move in whose messages are all parked.
 IDLE_SURVEY_S: Final = 30.0
+_MIN_WAIT_S: Final = (
+    0.001  # a timer can fire early by a rounding error, and then time must still pass
+)
 
 
 class Lanes:
@@ -73,7 +76,8 @@ class Lanes:
             if due_s <= loop.time():
                 await asyncio.sleep(0)
             else:
-                await wait_any([woken], None if due_s == inf else due_s - loop.time())
+                wait_s = max(due_s - loop.time(), _MIN_WAIT_S)
+                await wait_any([woken], None if due_s == inf else wait_s)
 
     async def _round(self, now_s: float) -> None:
         if self._backlogs and not self._store.is_relaying():
