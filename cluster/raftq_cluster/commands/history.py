@@ -115,9 +115,7 @@ async def _opened(settings: Settings, *, is_read_only: bool) -> AsyncIterator[tu
 async def _postgres_tables(settings: Settings) -> tuple[Database, str]:
     from raftq_cluster.backends.postgres import connections, history, primary  # noqa: PLC0415 - optional dependency
 
-    database = connections.Database(
-        settings.postgres_dsn, settings.postgres_schema, listens=False, statement_s=None
-    )
+    database = connections.Database.for_command(settings)
     server = primary.Primary(database)
     try:
         (await server.find()).close()

@@ -19,6 +19,7 @@ from raftq_cluster.config.settings import (
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
     SENSITIVE_SETTINGS,
+    Option,
     Settings,
 )
 from raftq_cluster.process.memory_limit import fit_to_memory
@@ -62,25 +63,23 @@ def _report_error(message: str, exit_code: int) -> int:
     return exit_code
 
 
+def _setting_flag(option: Option) -> Callable[[Function], Function]:
+    """Return a decorator that adds the flag of one setting."""
+    help_text = option.help
+    if option.default:
+        help_text += f"  [{option.format_value(option.default)}]"
+    metavar = option.metavar or "|".join(option.choices) or "TEXT"
+    attributes: dict[str, Any] = (
+        {"is_flag": True} if option.takes_no_value else {"metavar": metavar}
+    )
+    return click.option(option.flag, option.public_name, default=None, help=help_text, **attributes)
+
+
 def settings_flags(function: Function) -> Function:
     """Add a flag for every setting, and ``--config``."""
     # In reverse, because --help lists first the option that was added last.
     for option in reversed(OPTIONS_BY_PUBLIC_NAME.values()):
-        help_text = option.help
-        if option.default:
-            help_text += f"  [{option.format_value(option.default)}]"
-        metavar = option.metavar or "|".join(option.choices) or "TEXT"
-        attributes: dict[str, Any] = (
-            {"is_flag": True} if option.takes_no_value else {"metavar": metavar}
-        )
-        add = click.option(
-            option.flag,
-            option.public_name,
-            default=None,
-            help=help_text,
-            **attributes,
-        )
-        function = add(function)
+        function = _setting_flag(option)(function)
     add_config = click.option(
         CONFIG_FLAG, metavar="FILE", default=None, help="settings file  [./raftq.toml, if there]"
     )
@@ -316,12 +315,8 @@ def pg() -> None:
 
 def _database_flags(function: Function) -> Function:
     """Add the flags that select the database and the schema."""
-    for name in ("postgres_schema", "postgres_dsn"):
-        option = OPTIONS[name]
-        add = click.option(
-            option.flag, name, metavar=option.metavar, default=None, help=option.help
-        )
-        function = add(function)
+    for name in ("insecure", "postgres_schema", "postgres_dsn"):
+        function = _setting_flag(OPTIONS[name])(function)
     return click.option(CONFIG_FLAG, metavar="FILE", default=None, help="settings file")(function)
 
 

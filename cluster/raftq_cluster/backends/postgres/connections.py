@@ -5,7 +5,7 @@ import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 import psycopg
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
@@ -13,6 +13,7 @@ from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict
 from raftq.safe_text.passwords import mask_credentials, without_password
 from raftq_cluster.backends.postgres.driver import SET_PARAMETERS, Connection
 from raftq_cluster.config import StartError
+from raftq_cluster.config.settings import Settings, is_loopback
 
 # The node's timeout for one SQL statement. If it is reached, the connection is probably lost, or the commit is waiting
 # for a standby that is down.
@@ -71,6 +72,10 @@ _INVALID_DSN: Final = (
     "--postgres-dsn is not a connection string: use 'host=HOST user=USER dbname=NAME', or"
     " postgresql://USER@HOST:PORT/NAME with percent-encoded special characters in the password"
 )
+_TLS_ADVICE: Final = (
+    "a database on another machine needs TLS; if the network is trusted, add sslmode=disable to the connection string,"
+    " or pass --insecure"
+)
 _READ_ONLY: Final = "the server is read-only"
 _NO_PRIMARY: Final = (
     "--postgres-dsn: none of its servers accepts writes (each is a standby, or has default_transaction_read_only"
@@ -91,6 +96,22 @@ class Database(NamedTuple):
     # A statement that takes longer raises TimeoutError. None means no timeout.
     statement_s: float | None = STATEMENT_S
     application_name: str = "raftqd"  # used unless the user sets an application name
+    insecure: bool = False  # True if other machines need no TLS
+
+    @classmethod
+    def for_node(cls, settings: Settings) -> Self:
+        """Return the database of a node with these settings."""
+        return cls(
+            settings.postgres_dsn,
+            settings.postgres_schema,
+            listens=not settings.postgres_poll,
+            insecure=settings.insecure,
+        )
+
+    @classmethod
+    def for_command(cls, settings: Settings) -> Self:
+        """Return the database for a subcommand, which has no timeout, and leaves no session state in a pooler."""
+        return cls.for_node(settings)._replace(listens=False, statement_s=None)
 
     @property
     def server_timeout_ms(self) -> int:
@@ -132,7 +153,7 @@ async def connect(database: Database) -> Connection:
 
 async def connect_to(database: Database, address: Address) -> Connection:
     """Connect to one address. Raises ``FAILURES``."""
-    opened = await psycopg.AsyncConnection.connect(**address)
+    opened = await _open(address, insecure=database.insecure)
     pid = opened.info.backend_pid
     timeout_ms = database.server_timeout_ms
     connection = Connection(opened, database.statement_s, timeout_ms, has_session=database.listens)
@@ -140,6 +161,26 @@ async def connect_to(database: Database, address: Address) -> Connection:
         set_parameters = SET_PARAMETERS.format(timeout_ms=timeout_ms, is_local=False)
         await connection.execute(_SET_SESSION.format(pid=pid, set_parameters=set_parameters))
     return connection
+
+
+async def _open(address: Address, *, insecure: bool) -> psycopg.AsyncConnection[Any]:
+    """Connect with libpq. Its default falls back to plain text, so require TLS unless the user has chosen a mode."""
+    # With ``sslrootcert=system``, libpq's default is verify-full.
+    has_mode = "sslmode" in address or address.get("sslrootcert") == "system"
+    if insecure or has_mode or _is_local(address):
+        return await psycopg.AsyncConnection.connect(**address)
+    try:
+        return await psycopg.AsyncConnection.connect(**address, sslmode="require")
+    except psycopg.OperationalError as error:
+        if not re.search("SSL|certificate|private key", str(error)):  # libpq has no codes for these
+            raise
+        raise psycopg.OperationalError(f"{error_message(error)} ({_TLS_ADVICE})") from None
+
+
+def _is_local(address: Address) -> bool:
+    """Return whether an address is a loopback address or a Unix socket, which is libpq's default."""
+    host: str = address.get("hostaddr") or address.get("host") or "/"
+    return host.startswith(("/", "@")) or is_loopback(host)
 
 
 async def newest_host(
@@ -306,8 +347,8 @@ def _options(database: Database) -> dict[str, Any]:
     chosen = {
         option.keyword.decode(): os.fsdecode(option.val)
         for option in inherited
-        if option.val and option.val != option.compiled
-        if option.keyword.decode() in {"host", "hostaddr", "port", *_DEFAULTS}
+        if option.val and (option.val != option.compiled or _is_in_environment(option))
+        if option.keyword.decode() in {"host", "hostaddr", "port", "sslmode", *_DEFAULTS}
     }
     fixed = {
         "fallback_application_name": database.application_name,
@@ -315,6 +356,10 @@ def _options(database: Database) -> dict[str, Any]:
         "target_session_attrs": "any",
     }
     return {**_DEFAULTS, **chosen, **given, **fixed}
+
+
+def _is_in_environment(option: psycopg.pq.ConninfoOption) -> bool:
+    return os.fsdecode(option.envvar or b"") in os.environ
 
 
 class Session:
