@@ -17,6 +17,7 @@ import click
 
 from raftq.cli.error_messages import advise_for_command
 from raftq.cli.invocation import task_key_hint
+from raftq.system.click_command import StrictCommand, StrictGroup
 
 
 class Entry(NamedTuple):
@@ -151,7 +152,7 @@ def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> N
     formatter.write("\n")
 
 
-class Subcommand(click.Command):
+class Subcommand(StrictCommand):
     """A subcommand whose help begins with examples."""
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
@@ -239,7 +240,7 @@ def complete_subcommand(ctx: click.Context, _param: click.Parameter, incomplete:
 _POSIX_SUBCOMMANDS: Final = frozenset({"work", "top", "export", "token", "cert"})
 
 
-class LazyGroup(click.Group):
+class LazyGroup(StrictGroup):
     """A group of subcommands that are imported only when they are used."""
 
     def __init__(

@@ -1,1 +1,1 @@
-"""What clients and nodes use of their operating system: its clock, resolver, time zones and standard error."""
+"""What clients and nodes use of their operating system: clock, resolver, time zones, command line and stderr."""

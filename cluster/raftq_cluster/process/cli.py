@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import click
 
 from raftq.safe_text.passwords import without_password
+from raftq.system.click_command import StrictGroup
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load, load_one
 from raftq_cluster.config.settings import (
@@ -29,8 +30,10 @@ from raftq_cluster.process_memory import gc_paused, tune_memory
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-class Daemon(click.Group):
+class Daemon(StrictGroup):
     """The command ``raftqd`` itself. It reports every error in one sentence."""
+
+    group_class = StrictGroup
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         # Without standalone mode, click raises its errors instead of printing them, so ``_run`` can report them.
@@ -142,7 +145,7 @@ def config_show(ctx: click.Context, /, **options: Any) -> None:
 
 
 def _merge_flags(ctx: click.Context, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the flags before and after the subcommand. Flags after the subcommand take precedence."""
+    """Merge the flags before and after the subcommand."""
     return {**ctx.obj, **{name: value for name, value in options.items() if value is not None}}
 
 

@@ -28,6 +28,19 @@ STOP_S: Final = 30.0
 COMMAND_S: Final = 120.0  # the timeout of a short command, on a busy machine
 RUN_S: Final = 500.0  # the timeout of a long command, such as a chaos run
 ENDING_S: Final = 20.0  # how long a node that has failed to start may take to exit
+ANY_PORTS: Final = ("--http", "127.0.0.1:0", "--text", "127.0.0.1:0", "--peer", "127.0.0.1:0")
+
+
+def latest_flags(*words: str) -> list[str]:
+    """Keep only the last occurrence of each flag, with its value, because ``raftqd`` refuses a repetition."""
+    flags: dict[str, list[str]] = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name = word.partition("=")[0]
+            flags[name] = []
+        flags.setdefault(name, []).append(word)
+    return [word for flag in flags.values() for word in flag]
 
 
 class NodeFailedError(AssertionError):
@@ -82,10 +95,8 @@ class NodeProcess:
         Raises:
             NodeFailedError: the node exited or timed out before it was ready. The message includes its logs.
         """
-        command = [
-            *self._before, sys.executable, "-m", self._program, "--data-dir", str(self.data_dir),
-            "--http", "127.0.0.1:0", "--text", "127.0.0.1:0", "--peer", "127.0.0.1:0", *self._flags,
-        ]  # fmt: skip
+        flags = latest_flags("--data-dir", str(self.data_dir), *ANY_PORTS, *self._flags)
+        command = [*self._before, sys.executable, "-m", self._program, *flags]
         with self.log_path.open("ab") as log:
             self._child = self._start(
                 command,

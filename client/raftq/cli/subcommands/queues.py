@@ -3,6 +3,7 @@
 from typing import Final, Literal
 
 import click
+from click.core import ParameterSource
 
 from raftq.cli.commands import Entry, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options, table_options
@@ -67,6 +68,10 @@ def command(
     from raftq.cli.printing.columns import QUEUES
 
     if ctx.invoked_subcommand is not None:
+        if {*map(ctx.get_parameter_source, ctx.params)} != {ParameterSource.DEFAULT}:
+            raise click.UsageError(
+                "--prefix, --exact, --sort, --limit and --all cannot precede a subcommand."
+            )
         return
     invocation = ctx.ensure_object(Invocation)
     printer = invocation.printer

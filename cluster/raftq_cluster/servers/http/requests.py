@@ -81,12 +81,15 @@ def read_flags(raw_query: str, known: Container[str]) -> frozenset[str]:
     """Return the boolean parameters that are true: ``?paused`` or ``?paused=true``, but not ``?paused=false``.
 
     Raises:
-        Refusal: ``invalid`` if a parameter is not in ``known``, or if its value is not a boolean.
+        Refusal: ``invalid`` if a parameter is not in ``known``, is repeated, or has a value that is not a boolean.
     """
-    parameters = dict(query_parameters(raw_query))
-    for name, value in parameters.items():
+    parameters: dict[str, str] = {}
+    for name, value in query_parameters(raw_query):
         if name not in known:
             raise unknown_parameter(name)
+        if name in parameters:
+            raise Refusal("invalid", f"{name} is given more than once", field=name)
+        parameters[name] = value
         if value not in BOOLEAN_VALUES:
             raise Refusal("invalid", f"{name} must be true or false", field=name)
     return frozenset(name for name, value in parameters.items() if BOOLEAN_VALUES[value])

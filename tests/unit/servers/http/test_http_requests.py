@@ -8,7 +8,7 @@ from tests.support.in_process.http_node import Peer, serving
 from tests.support.in_process.node import ANSWER_S
 
 from raftq.wire.documents import TasksRequest
-from raftq_cluster.servers.http.requests import document_fields, read_query
+from raftq_cluster.servers.http.requests import document_fields, read_flags, read_query
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
@@ -89,3 +89,8 @@ async def test_receiving_byte_limit_spans_request_bodies() -> None:
     assert (refused.status, refused.code) == (429, "too_busy")
     assert refused.document()["limit_name"] == "max_receiving_bytes"
     assert (taken.status, after.status) == (200, 200)
+
+
+def test_read_flags_refuses_a_repeated_flag() -> None:
+    with pytest.raises(Refusal, match="paused is given more than once"):
+        read_flags("paused=true&paused=false", {"paused"})
