@@ -1,21 +1,26 @@
 """Notice that a step changes a variable of its workflow's body. A replay skips the step, and so would lose that change.
 
-A step can assign a variable with ``nonlocal``, or change the container in it. A change within any other object is
-ignored, because that may be a client, which a step is free to change.
+A step can assign a variable with ``nonlocal``, or change the container or the record in it. A record counts only if
+its class occurs in a type hint of an argument, a result or a signal, which shows that it is data. A change within any
+other object is ignored, because that may be a client, which a step is free to change.
 """
 
-import operator
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from types import CellType, CodeType, FrameType, FunctionType
+from datetime import datetime
+from decimal import Decimal
+from types import CellType, CodeType, FrameType, FunctionType, MethodType
 from typing import Any, Final
 
+from raftq.jobs.serialization.hints import is_hinted_record
 from raftq.jobs.serialization.records import IMMUTABLE, compared_field_names
 from raftq.workflows.loop import BodyLoop
 
 _COLLECTIONS: Final = (list, tuple, set, deque, bytearray)
+# Equal values of these types can differ: in the sign of a zero, in trailing zeros, or in the time zone.
+_COMPARED_AS_TEXT: Final = (float, Decimal, datetime)
 
 
 class SharedVariables:
@@ -36,7 +41,7 @@ class SharedVariables:
             after = self._contents() if self._loop.event_count == event_count else {}
             for name in filter(before.__contains__, after):
                 old, new = before[name], after[name]
-                if len(old) != len(new) or any(map(operator.is_not, old, new)):
+                if len(old) != len(new) or not all(map(_is_same, old, new)):
                     self.changed = name
 
         return note_change
@@ -57,24 +62,45 @@ def _value_in(cell: CellType) -> object:
         return cell
 
 
+def _is_same(old: object, new: object) -> bool:
+    if old is new:
+        return True
+    if (cls := type(old)) is not type(new) or cls not in IMMUTABLE:
+        return False
+    return repr(old) == repr(new) if cls in _COMPARED_AS_TEXT else old == new
+
+
 def _parts_of(value: object) -> list[object]:
-    """Return a value and, if it is a container, all that it contains, with the fields of the records in it."""
+    """Return a value as a flat list. A container or a record in it becomes its class, its size and its contents."""
+    value = _owner_of(value)
+    is_data = is_hinted_record(type(value))
     parts: list[Any] = [value]
-    seen = set()
-    for part in parts:
+    seen = {}
+    for index, part in enumerate(parts):
         cls: Any = type(part)
         if cls in IMMUTABLE or id(part) in seen:
             continue
-        seen.add(id(part))
+        seen[id(part)] = part
         if issubclass(cls, dict):
-            parts += [*part, *part.values()]
+            contents = [*part, *part.values()]
         elif issubclass(cls, _COLLECTIONS):
-            parts += part
-        elif part is not value and (names := compared_field_names(cls)):
+            contents = [*part]
+        elif (index or is_data) and (names := compared_field_names(cls)):
             # Prefer ``__dict__``, because reading an attribute of an ORM's row may query its database.
             fields = getattr(part, "__dict__", None)
-            parts += [fields.get(name) if fields else getattr(part, name, None) for name in names]
+            contents = [fields.get(name) if fields else getattr(part, name, None) for name in names]
+        else:
+            continue
+        parts[index] = cls
+        parts += [len(contents), *contents]
     return parts
+
+
+def _owner_of(value: object) -> object:
+    """Return the record of a bound method if that record is data, and otherwise ``value``."""
+    if type(value) is MethodType and is_hinted_record(type(value.__self__)):
+        return value.__self__
+    return value
 
 
 def callers() -> list[CodeType]:
@@ -92,6 +118,8 @@ def shared_variables(step: Any, body: Iterable[CodeType], loop: BodyLoop) -> Sha
 
     That includes what the functions that it captures do. Its other variables belong to the process, like globals.
     """
+    if is_hinted_record(type(_owner_of(step))):
+        return SharedVariables({"self": CellType(step)}, loop)
     if not isinstance(step, FunctionType) or not (step.__closure__ or step.__defaults__):
         return None
     running, functions = [*body, *callers()], [step]

@@ -5,6 +5,7 @@ import contextlib
 import functools
 from collections import namedtuple
 from dataclasses import dataclass, make_dataclass
+from decimal import Decimal
 from enum import Enum
 
 import attrs
@@ -522,3 +523,101 @@ def test_replay_ignores_a_captured_nan(app, jobs):
         await flow.step(lambda: len([rate, *rates]))
 
     assert deployed(app, jobs, None, None, helper).status().state == "finished"
+
+
+# --- steps that change a record of the workflow ----------------------------------------------------
+
+
+class Address(pydantic.BaseModel):
+    city: str = ""
+
+
+class Cart(pydantic.BaseModel):
+    address: Address = Address()
+
+
+@dataclass
+class Order:
+    tags: list[str]
+    total: float = 0.5
+
+    def price(self) -> None:
+        self.total = 3
+
+    def normalize(self) -> None:
+        self.tags = [tag.lower() for tag in self.tags]
+        self.total = float(str(self.total))
+
+
+def load_cart() -> Cart:
+    return Cart()
+
+
+async def calls_a_method(flow, order):
+    await flow.step(order.price)
+
+
+async def calls_a_captured_method(flow, order):
+    price = order.price
+    await flow.step(lambda: price())  # noqa: PLW0108 - a closure
+
+
+async def appends_to_a_field(flow, order):
+    await flow.step(lambda: order.tags.append("paid"))
+
+
+async def changes_a_part_of_a_result(flow, _):
+    address = (await flow.step(load_cart)).address
+    await flow.step(lambda: setattr(address, "city", "Oslo"))
+
+
+async def changes_a_new_record(flow, _):
+    await flow.step(Order([]).price)
+
+
+async def moves_an_item(flow, _):
+    lanes = [["ada"], []]
+    await flow.step(lambda: lanes[1].append(lanes[0].pop()))
+
+
+async def rounds_a_decimal(flow, _):
+    amounts = [Decimal(1)]
+    await flow.step(lambda: amounts.append(amounts.pop().quantize(Decimal("0.01"))))
+
+
+def replayed(app, jobs, helper):
+    @app.workflow
+    async def sell(flow, order: Order) -> None:
+        await helper(flow, order)
+        await flow.sleep("1h")
+
+    handle = sell.enqueue(Order(["gift"]))
+    jobs.advance("1h")
+    return handle.status()
+
+
+@pytest.mark.parametrize(
+    "helper",
+    [
+        calls_a_method,
+        calls_a_captured_method,
+        appends_to_a_field,
+        changes_a_part_of_a_result,
+        changes_a_new_record,
+        moves_an_item,
+        rounds_a_decimal,
+    ],
+)
+def test_replay_stops_at_a_step_that_has_changed_data(app, jobs, helper):
+    status = replayed(app, jobs, helper)
+    assert status.state == "retrying"
+    assert "has changed the workflow's variable" in status.error
+
+
+def test_replay_ignores_a_step_that_stores_equal_values(app, jobs):
+    async def helper(flow, order):
+        orders = [order]
+        await flow.step(order.normalize)
+        await flow.step(lambda: orders[0].normalize())  # noqa: PLW0108 - a closure
+
+    assert replayed(app, jobs, helper).state == "finished"
