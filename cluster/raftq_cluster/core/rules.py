@@ -75,6 +75,9 @@ PLAIN_WORKER_LISTS: Final = Feature(
 )
 HELD_SUBSCRIPTIONS: Final = Feature(3, "Messages wait for a subscriber that a deploy has removed.")
 TOPICS_BY_NAME: Final = Feature(3, "An app's limits and group pauses leave its topics alone.")
+DELETES_WHOLE_WORDS: Final = Feature(
+    3, "You can delete records by text, which matches whole words."
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -90,4 +93,5 @@ FEATURES: Final[Sequence[Feature]] = (
     PLAIN_WORKER_LISTS,
     HELD_SUBSCRIPTIONS,
     TOPICS_BY_NAME,
+    DELETES_WHOLE_WORDS,
 )

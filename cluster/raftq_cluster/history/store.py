@@ -54,7 +54,10 @@ class Batch(NamedTuple):
 
 
 class DeletedRows(Selection):
-    """What a deletion selects. A stored deletion keeps the rule of its time (``rules.TEXT_IN_ANY_LAYOUT``)."""
+    """What a deletion selects. A stored deletion keeps the rules of its time.
+
+    See ``rules.TEXT_IN_ANY_LAYOUT`` and ``rules.DELETES_WHOLE_WORDS``.
+    """
 
     in_any_layout: bool = False
 

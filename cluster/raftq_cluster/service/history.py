@@ -15,9 +15,10 @@ from raftq.wire.worker_names import release_of
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
+from raftq_cluster.core.features import upgrade_note
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
-from raftq_cluster.core.rules import TEXT_IN_ANY_LAYOUT
+from raftq_cluster.core.rules import DELETES_WHOLE_WORDS, TEXT_IN_ANY_LAYOUT
 from raftq_cluster.history import search, store, workflow_list
 from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import SqlGenerator
@@ -68,7 +69,8 @@ class HistoryView:
         readable = self._readable_of(request)
         now_ms = self._backend.now_ms()
         name = paths.name_of(request.path)
-        in_any_layout = self._finds_any_layout()
+        self._check_whole_words(request)
+        in_any_layout = self._backend.status().log_format >= TEXT_IN_ANY_LAYOUT.log_format
 
         def generator() -> SqlGenerator[tuple[list[list[Row]], search.Cursor | None, list[Row]]]:
             # If no queue below the path has records, search only the queue that the path itself names. That is faster,
@@ -135,7 +137,8 @@ class HistoryView:
             id=request.id, key=request.key, text=request.text, group=request.group
         )
         patterns = await self._deletable(request, has_filter=selection != store.DeletedRows())
-        selection.in_any_layout = bool(request.text) and self._finds_any_layout()
+        self._check_whole_words(request)
+        selection.in_any_layout = selection.whole_words = request.whole_words
         selections = {
             f"{id_}-{at}" if at else id_: replace(selection, queue=pattern or UNSET)
             for at, pattern in enumerate(patterns)
@@ -143,9 +146,16 @@ class HistoryView:
         delete = partial(self._history.delete, selections, key, self._tenant, self._space)
         return wire.DeleteReply(deleted=await self._run(delete))
 
-    def _finds_any_layout(self) -> bool:
-        """A deletion must remove the same records on every node, and a search must show them."""
-        return self._backend.status().log_format >= TEXT_IN_ANY_LAYOUT.log_format
+    def _check_whole_words(self, selection: wire.Selection) -> None:
+        """Refuse a deletion by text, and its preview, while older nodes could only apply it to longer words too."""
+        if (
+            selection.whole_words
+            and self._backend.status().log_format < DELETES_WHOLE_WORDS.log_format
+        ):
+            detail = (
+                f"select by id, key or group, because text is {upgrade_note([DELETES_WHOLE_WORDS])}"
+            )
+            raise Refusal("invalid", detail, field="text")
 
     async def _deletable(self, request: wire.DeleteRequest, *, has_filter: bool) -> list[str]:
         """Check the permissions for a deletion, and return the queue patterns that it applies to.

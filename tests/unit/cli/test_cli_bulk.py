@@ -26,7 +26,7 @@ def _handle_ctrl_c():
 
 @pytest.mark.parametrize(
     ("options", "left"),
-    [("", ""), ("--err la", "c"), ("--error late", "bc")],
+    [("", ""), ("--err late", "c"), ("--error late", "bc")],
 )
 def test_rm_queue_deletes_the_unclaimed_tasks_that_match(queue, client, options, left):
     client.put_many([Insert("q", id="held", err="late")])

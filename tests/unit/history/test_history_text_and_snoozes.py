@@ -1,6 +1,5 @@
 """The history finds the same text as a list of jobs, and says why an attempt was snoozed."""
 
-import json
 import logging
 from dataclasses import replace
 
@@ -10,13 +9,12 @@ from tests.unit.history.replicas import Log, Replica
 
 import raftq
 from raftq.testing import InMemoryApp, MemoryQueue
-from raftq.wire.history import DeleteRequest, SearchRequest
+from raftq.wire.history import SearchRequest
 from raftq_cluster.core.rules import FIRST
-from raftq_cluster.history.deletions import Deletions
 
 TEXTS = {
     '"seller": 123': True, '"seller":123': True, "seller=123, note=": True, 'say "HI"': True, "zoë/1": True,
-    "ord-987": True, "acme": True, "key-7": True, "refused": True, "job-1": True,
+    "ord-98765": True, "acme": True, "key-7": True, "refused": True, "job-1": True,
     "job-": False, "trace": False, "seller=124": False,
 }  # fmt: skip
 
@@ -36,16 +34,13 @@ def test_text_selects_the_same_in_jobs_history_and_deletion(text, is_found):
 
 
 @pytest.mark.asyncio
-async def test_deletion_in_format_1_is_what_its_search_shows_and_older_nodes_apply(monkeypatch):
+async def test_search_in_format_1_finds_only_the_literal_text(monkeypatch):
     log = Log()
     status = replace(log.status(), log_format=FIRST)
     monkeypatch.setattr(log, "status", lambda: status)
     replica = Replica(log)
     await log.end("a,b", "a, b")
     assert len((await replica.view.search(SearchRequest(text="a, b"))).records) == 1
-    assert (await replica.view.delete(DeleteRequest(text="a, b"), "d")).deleted == 1
-    (doc,) = await Deletions(log, replica.database).current()
-    assert json.loads(doc.value)["selection"] == {"text": "a, b"}
 
 
 @pytest.mark.parametrize("kind", ["job", "workflow"])

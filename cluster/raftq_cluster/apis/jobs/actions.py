@@ -38,6 +38,7 @@ from raftq_cluster.apis.jobs.ancestry import MAX_DEPTH, Ancestry
 from raftq_cluster.apis.jobs.listing import ACTIVE, Cursor, Listing, States, filter_of
 from raftq_cluster.apis.jobs.rules import Plan
 from raftq_cluster.apis.kinds import Call
+from raftq_cluster.backends.text_search import has_words
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden
@@ -482,6 +483,9 @@ class _Cancel(_Action):
             [active for active in ACTIVE if active != "blocked" or not self._request.dry_run],
         ]
 
+    def _matches(self, task: wire.Task) -> bool:
+        return super()._matches(task) and has_words(task.err, self._filter.err)
+
     def _is_later(self, task: wire.Task, before: int) -> bool:
         if self._request.state == "failed":
             return task.modified > before
@@ -496,6 +500,8 @@ class _Cancel(_Action):
         ancestors that belong to a later page.
         """
         ancestry = self._ancestry
+        # A listing also has the errors in which ``err`` is a part of a longer word.
+        tasks = [task for task in tasks if has_words(task.err, self._filter.err)]
         listed = {task.id for task in tasks}
         await ancestry.read(self._reader, tasks)
         # Collect the tasks to cancel first: blocked tasks and ancestors. A blocked task could start to run if its

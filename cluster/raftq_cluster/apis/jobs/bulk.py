@@ -19,6 +19,7 @@ from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of
 from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.api import FIRST_PAGE, UNKNOWN, TaskPage
+from raftq_cluster.backends.text_search import has_words
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import WORKFLOW, owes_outcome
@@ -163,6 +164,8 @@ class _Action:
         answer = await self._client.read(page, stale=True)
         self._index = answer.index
         rows, position = answer.value
+        if (err := self._filter.err) and isinstance(self._request, api.DeleteTasksRequest):
+            rows = [row for row in rows if has_words(row.err, err)]
         before = reply.before
         unclaimed = [row for row in rows if not (row.at > now_ms and has_holder(row))]
         claimed = len(rows) - len(unclaimed)
