@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftq.platforms import sync
+from raftq.system.pem_files import read_pem
+from raftq.system.text_files import UnusableFileError
 
 CA_NAME: Final = "ca"
 CA_DAYS: Final = 3_650
@@ -101,12 +103,8 @@ class CertificateAuthority:
     def _load(self) -> None:
         cert, key = self.pair
         try:
-            self._certificate = x509.load_pem_x509_certificate(cert.read_bytes())
-            loaded = serialization.load_pem_private_key(key.read_bytes(), password=None)
-        except FileNotFoundError as error:
-            raise InvalidCaError(
-                f"{error.filename} is missing: {cert} and {key} belong together"
-            ) from None
+            self._certificate = x509.load_pem_x509_certificate(read_pem(cert, "certificate"))
+            loaded = serialization.load_pem_private_key(read_pem(key, "private key"), password=None)
         except (ValueError, TypeError) as error:
             raise InvalidCaError(f"{cert} and {key} are not a raftq CA: {error}") from None
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
@@ -149,13 +147,16 @@ def hosts_of(path: Path, kind: Literal["node", "client"]) -> list[str]:
     """Return the host names and addresses of a certificate that is about to be replaced; [] if there is no file.
 
     Raises:
-        WrongKindError: the file is not a raftq certificate of this kind.
-        OSError: the file cannot be read.
+        WrongKindError: the file cannot be read, or is not a raftq certificate of this kind.
     """
     if not path.exists():
         return []
+    try:
+        pem = read_pem(path, "certificate")
+    except UnusableFileError as error:
+        raise WrongKindError(f"{error}; to replace it, delete it first") from None
     with suppress(ValueError, x509.ExtensionNotFound):
-        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        extensions = x509.load_pem_x509_certificate(pem).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         if any(uri.startswith(NODE_URI if kind == "node" else CLIENT_URI) for uri in uris):

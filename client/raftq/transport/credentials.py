@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidRequest
+from raftq.system.text_files import UnusableFileError, read_text
 from raftq.wire.tokens import MAX_SECRET_CHARS, PREFIX
 
 TOKEN_VARIABLE: Final = "RAFTQ_TOKEN"  # noqa: S105 - the name of a variable
@@ -74,13 +75,12 @@ def secret_of(credentials: Credentials) -> str:
     secret = credentials.token
     if not secret and credentials.token_file:
         try:
-            secret = Path(credentials.token_file).read_text(encoding="utf-8").strip()
-        except (OSError, UnicodeDecodeError) as error:
+            secret = read_text(Path(credentials.token_file)).strip()
+        except UnusableFileError as error:
             if str(credentials.token_file).startswith(PREFIX):
                 message = "the token file cannot be read, and its name looks like a token"
                 raise InvalidRequest(message) from None
-            why = getattr(error, "strerror", None) or "it is not UTF-8 text"
-            raise InvalidRequest(f"the token file {credentials.token_file}: {why}") from None
+            raise InvalidRequest(f"the token file {error}") from None
         if not secret:
             raise InvalidRequest(f"the token file {credentials.token_file} is empty")
     is_plain = secret.isascii() and secret.isprintable() and " " not in secret

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidRequest, ProtocolError, RaftqError, UntrustedCertificate
+from raftq.system.pem_files import client_context, load_certificate
+from raftq.system.text_files import UnusableFileError
 from raftq.transport.credentials import Credentials
 
 # The reasons that OpenSSL reports if the peer does not speak TLS; which one depends on the peer's first bytes.
@@ -96,40 +98,17 @@ def _describe_verify_error(error: ssl.SSLCertVerificationError) -> str:
 
 
 def _create_context(credentials: Credentials) -> ssl.SSLContext:
-    ca, cert, key = credentials.ca, credentials.cert, credentials.key
-    for path in (ca, cert, key):
-        _check_readable(path)
-    try:
-        context = ssl.create_default_context(cafile=ca or None)
-    except ssl.SSLError as error:
-        raise InvalidRequest(f"{ca} holds no certificates in PEM: {error}") from None
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    cert, key = credentials.cert, credentials.key
     if key and not cert:
         raise InvalidRequest(f"the key {key} was given without its certificate")
-    if cert:
-        try:
-            context.load_cert_chain(cert, key or None, password=_refuse_password)
-        except (ssl.SSLError, ValueError) as error:
-            files = f"{cert} and {key}" if key else f"{cert}"
-            raise InvalidRequest(
-                f"{files} cannot be loaded as a certificate with its key: {error}"
-            ) from None
+    try:
+        context = client_context(credentials.ca)
+        if cert:
+            load_certificate(context, Path(cert), Path(key or cert))
+    except UnusableFileError as error:
+        raise InvalidRequest(str(error)) from None
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
     return context
-
-
-def _refuse_password() -> str:
-    """Fail for an encrypted key. Without this callback, OpenSSL would wait for a password on the terminal."""
-    raise ValueError("it is encrypted")
-
-
-def _check_readable(path: str) -> None:
-    """Check that a file is readable, because the errors of the ssl module do not name the file."""
-    if path:
-        try:
-            with Path(path).open("rb"):
-                pass
-        except OSError as error:
-            raise InvalidRequest(f"{path}: {error.strerror}") from None
 
 
 def _file_signature(path: str) -> object:

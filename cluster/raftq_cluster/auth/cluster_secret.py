@@ -13,9 +13,10 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Final
 
+from raftq.system.text_files import UnusableFileError, read_text
 from raftq_cluster import platforms
 from raftq_cluster.config import StartError
-from raftq_cluster.config.files import WatchedFiles, read_secret
+from raftq_cluster.config.files import WatchedFiles, is_exposed
 
 FILE_NAME: Final = "cluster-secret"
 MIN_BYTES: Final = 16  # shorter secrets can be guessed
@@ -67,11 +68,10 @@ class ClusterSecret(WatchedFiles):
     def _read(self) -> None:
         path = self.path
         try:
-            data, is_exposed = read_secret(path, _MAX_BYTES)
-        except OSError as error:
-            raise StartError(f"{_FLAG}: {path} cannot be read: {error.strerror}") from error
-        data = data.strip()
-        if is_exposed:
+            data = read_text(path, _MAX_BYTES).encode().strip()
+        except UnusableFileError as error:
+            raise StartError(f"{_FLAG}: {error}") from error
+        if is_exposed(path):
             raise StartError(f"{_FLAG}: other users can read or change {path}: chmod 600 {path}")
         if len(data) < MIN_BYTES:
             raise StartError(

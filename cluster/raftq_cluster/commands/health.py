@@ -6,9 +6,11 @@ Reads the node's settings to find its address. Imports few modules, because it i
 import json
 import ssl
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
 from typing import Final
 
 from raftq_cluster.config import EXIT_USAGE, StartError
+from raftq_cluster.config.certificates import load_pem_files
 from raftq_cluster.config.settings import Address, Settings
 
 TIMEOUT_S: Final = 3.0
@@ -22,8 +24,7 @@ def probe(settings: Settings, path: str) -> str:
     """Request a health endpoint of the node. Return "" if the node is healthy, otherwise the reason.
 
     Raises:
-        StartError: the HTTP port in the settings is 0, so the real port is unknown.
-        OSError: a certificate or key file cannot be used.
+        StartError: the HTTP port in the settings is 0, so the real port is unknown. Or a PEM file cannot be used.
     """
     if settings.http.port == 0:
         raise StartError("--http: with port 0, the node's address is unknown", exit_code=EXIT_USAGE)
@@ -48,7 +49,7 @@ def _connection(settings: Settings, address: Address) -> HTTPConnection:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if settings.tls_ca:  # the node requires a client certificate; use its own
-        context.load_cert_chain(settings.tls_cert, settings.tls_key)
+        load_pem_files(context, "--tls-", Path(settings.tls_cert), Path(settings.tls_key))
     return HTTPSConnection(*address, timeout=TIMEOUT_S, context=context)
 
 

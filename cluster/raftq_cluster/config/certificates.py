@@ -15,9 +15,24 @@ from abc import abstractmethod
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
+from raftq.system.pem_files import load_cas, load_certificate
+from raftq.system.text_files import UnusableFileError
+from raftq_cluster.config.errors import StartError
 from raftq_cluster.config.files import WatchedFiles
 
 _log = logging.getLogger(__name__)
+
+
+def load_pem_files(
+    context: ssl.SSLContext, prefix: str, cert: Path, key: Path, ca: Path | None = None
+) -> None:
+    """Load the files of the flags that begin with ``prefix``, such as "--tls-". Raises ``StartError``."""
+    try:
+        load_certificate(context, cert, key, prefix)
+        if ca is not None:
+            load_cas(context, ca, prefix)
+    except UnusableFileError as error:
+        raise StartError(str(error)) from error
 
 
 class _Loaded(Protocol):

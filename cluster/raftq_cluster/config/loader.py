@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.system.text_files import UnusableFileError, read_text
 from raftq.wire.durations import duration_ms
 from raftq.wire.sizes import parse_size
 from raftq_cluster.config.errors import EXIT_USAGE, StartError
@@ -120,7 +121,7 @@ def _raw_values(
     origin = CONFIG_FLAG if config else CONFIG_VARIABLE
     path = Path(file) if file else directory / DEFAULT_FILE
     if file or path.is_file():
-        yield from _from_file(path, origin)
+        yield from _from_file(path, origin if file else "settings")
     for option in OPTIONS.values():
         if raw := environ.get(option.variable):
             yield _RawValue(option, raw, option.variable)
@@ -133,16 +134,10 @@ def _raw_values(
 def _from_file(path: Path, origin: str) -> Iterator[_RawValue]:
     """Yield the values of a settings file. ``origin`` is the flag or variable to name if it cannot be read."""
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
-        if len(data) > MAX_FILE_BYTES:
-            raise _usage_error(
-                f"{path} is larger than {MAX_FILE_BYTES} bytes, so it is not a settings file"
-            )
-        document = msgspec.toml.decode(data.decode("utf-8-sig"))
-    except OSError as error:
-        raise _usage_error(f"{origin}: {path} cannot be read: {error.strerror}") from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        document = msgspec.toml.decode(read_text(path, MAX_FILE_BYTES))
+    except UnusableFileError as error:
+        raise _usage_error(f"{origin}: {error}") from None
+    except msgspec.DecodeError as error:
         raise _usage_error(f"{path} is not TOML: {error}") from None
     by_key = {option.key: option for option in OPTIONS.values()}
     for key, value in document.items():

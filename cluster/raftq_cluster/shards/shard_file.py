@@ -15,8 +15,9 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.system.text_files import UnusableFileError, read_text
 from raftq_cluster.config import StartError
-from raftq_cluster.config.files import WatchedFiles, read_secret
+from raftq_cluster.config.files import WatchedFiles, is_exposed
 
 MAX_FILE_BYTES: Final = 2**20
 MAX_SHARDS: Final = 32
@@ -52,16 +53,16 @@ class ShardFile(WatchedFiles):
     def _read(self) -> None:
         (path,) = self._paths
         try:
-            data, is_exposed = read_secret(path, MAX_FILE_BYTES)
-        except OSError as error:
-            raise StartError(f"--shards: {path} cannot be read: {error.strerror}") from error
-        if is_exposed:
+            text = read_text(path, MAX_FILE_BYTES)
+        except UnusableFileError as error:
+            raise StartError(f"--shards: {error}") from error
+        if is_exposed(path):
             raise StartError(f"--shards: other users can read or change {path}: chmod 600 {path}")
         try:
-            document = msgspec.toml.decode(data.decode("utf-8-sig"), type=dict[str, Any])
+            document = msgspec.toml.decode(text, type=dict[str, Any])
             secret = str(document.pop("secret", "")).encode()
             shards = msgspec.convert(document, dict[str, Shard])
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except msgspec.DecodeError as error:
             raise StartError(f"--shards: {path}: {error}") from None
         if why := next(_errors(self.own, secret, shards), ""):
             raise StartError(f"--shards: {path}: {why}")

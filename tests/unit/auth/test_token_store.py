@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raftq.system.text_files import MAX_FILE_BYTES
 from raftq.wire.tokens import MAX_GRANTS, digest_of, entry_text, new_secret
-from raftq_cluster.auth.store import MAX_FILE_BYTES, TokensError, TokenStore
+from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import parse_grants
 from raftq_cluster.core import permissions
 

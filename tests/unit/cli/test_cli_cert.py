@@ -213,7 +213,7 @@ def test_peer_tls_keeps_contexts_while_files_mismatch(tmp_path):
     key = (tmp_path / "n1.key").read_bytes()
     (tmp_path / "n1.key").write_bytes((tmp_path / "n2.key").read_bytes())
     contexts.refresh()
-    assert "cannot be used" in contexts.failure
+    assert "is not the key of" in contexts.failure
     _, of_server = shake_hands(contexts.server, contexts.client)
     assert node_id_of(of_server) == "n1"
     (tmp_path / "n1.key").write_bytes(key)
@@ -312,7 +312,7 @@ def test_cert_dev_replaces_no_certificate_with_one_of_a_new_ca(tmp_path):
     [
         (("n2", "--client", "n1"), "n1.pem is not a client's certificate"),
         (("n2", "reports"), "reports.pem is not a node's certificate"),
-        (("n2", "notes"), "notes.pem is not a node's certificate"),
+        (("n2", "notes"), "notes.pem holds no certificate"),
     ],
 )
 def test_cert_dev_replaces_no_file_of_another_kind(tmp_path, arguments, why):

@@ -1,5 +1,6 @@
 """Settings of a node: precedence, origins, and one sentence for every mistake."""
 
+import re
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -163,7 +164,7 @@ def test_load_suggests_nothing_for_dissimilar_key(tmp_path):
 @pytest.mark.parametrize("content", [b"= 1", b"\xff\xfe", b"data-dir = 'a'\ndata-dir = 'b'"])
 def test_load_rejects_invalid_toml(tmp_path, content):
     (tmp_path / "raftq.toml").write_bytes(content)
-    assert "raftq.toml is not TOML: " in refusal(tmp_path)
+    assert re.search("raftq.toml is not (TOML|UTF-8 text): ", refusal(tmp_path))
 
 
 def test_load_skips_byte_order_mark(tmp_path):
@@ -173,7 +174,7 @@ def test_load_skips_byte_order_mark(tmp_path):
 
 def test_load_rejects_oversized_file(tmp_path):
     (tmp_path / "raftq.toml").write_bytes(b"#" * (MAX_FILE_BYTES + 1))
-    assert "is not a settings file" in refusal(tmp_path)
+    assert "is larger than" in refusal(tmp_path)
 
 
 def test_load_reports_missing_file_with_its_origin(tmp_path):

@@ -79,7 +79,7 @@ def test_certificate_expiry_logs_unknown_for_file_that_cannot_be_parsed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "n1.pem"
-    path.write_text("no certificate")
+    path.write_text("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
     CertificateExpiry([path])
     assert caplog.messages == ["the expiry of a certificate is unknown"]
 

@@ -55,7 +55,7 @@ def test_owners_prefers_the_latest_move_to_the_file(tmp_path):
     ("text", "why"),
     [
         (TEXT.replace(SECRET, "short"), "secret of at least 16 characters"),
-        (TEXT + "#" * MAX_FILE_BYTES, "it is larger than 1048576 bytes"),
+        (TEXT + "#" * MAX_FILE_BYTES, "is larger than 1048576 bytes"),
         (TEXT.replace("[main]", "[other]"), "there is no shard 'main'"),
         (TEXT.replace("'sms'", "'a/b'"), "'a/b' is not the first segment of a name"),
         (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no prefixes"),

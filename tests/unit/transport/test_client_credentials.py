@@ -91,13 +91,13 @@ def test_tls_contexts_name_unusable_files(certified, tmp_path):
     (tmp_path / "empty").touch()
     ca, cert, key = str(issuer.pair.cert), str(client.cert), str(client.key)
     for fields, why in (
-        ({"ca": "none"}, "none: No such file"),
-        ({"ca": str(tmp_path / "empty")}, "holds no certificates"),
+        ({"ca": "none"}, "ca: none cannot be read: No such file"),
+        ({"ca": str(tmp_path / "empty")}, "holds no certificate"),
         ({"ca": ca, "key": key}, "was given without its certificate"),
-        ({"ca": ca, "cert": cert}, "cannot be loaded as a certificate with its key"),
+        ({"ca": ca, "cert": cert}, "holds no private key"),
         (
             {"ca": ca, "cert": cert, "key": str(issuer.pair.key)},
-            "cannot be loaded as a certificate with its",
+            "is not the key of",
         ),
     ):
         with pytest.raises(raftq.InvalidRequest, match=why):

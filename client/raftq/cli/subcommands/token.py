@@ -15,6 +15,7 @@ from raftq.cli.commands import Entry, LazyGroup, Subcommand
 from raftq.cli.invocation import Invocation, quiet_option
 from raftq.cli.printing.terminal import echo, make_stdout_private
 from raftq.platforms import sync
+from raftq.system.text_files import UnusableFileError, read_text
 
 _SUBCOMMANDS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}
 _open_private: Final = partial(os.open, mode=0o600)
@@ -89,7 +90,7 @@ def _append(path: Path, entry: str) -> None:
     try:
         path = path.resolve()  # replace the target of a symbolic link, and not the link
         with _locked(path.parent):
-            before = path.read_text("utf-8-sig") if path.exists() else ""
+            before = read_text(path) if path.exists() else ""
             tomllib.loads(before)  # otherwise a node would refuse the file, and so the new token
             temporary = path.with_name(f".{path.name}.new")
             temporary.unlink(missing_ok=True)  # from a run that was killed
@@ -103,7 +104,9 @@ def _append(path: Path, entry: str) -> None:
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+    except UnusableFileError as error:
+        raise click.ClickException(str(error)) from None
+    except (OSError, tomllib.TOMLDecodeError) as error:
         raise click.ClickException(f"{path}: {getattr(error, 'strerror', error)}") from None
 
 
