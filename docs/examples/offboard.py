@@ -4,7 +4,7 @@ import raftq
 
 
 def offboard(client: raftq.Client, path: str, group: str) -> bool:
-    """Return whether the tenant is gone from the app at ``path``, such as ``/shop``."""
+    """Return whether the tenant is gone from the app at ``path``. Call this last for the apps of subscribers."""
     client.jobs.cancel(path=path, group=group)
     client.groups.configure(path, group)  # removes its plans
     client.groups.resume(path, group)

@@ -15,12 +15,13 @@ from raftq.wire.queue_settings import SettingsReply
 from raftq.wire.queues import QueuesReply, QueuesRequest, QueuesTotal
 from raftq_cluster.apis import shard_rules as rules
 from raftq_cluster.apis.jobs import listing
+from raftq_cluster.apis.jobs.text_matches import with_text
 from raftq_cluster.apis.kinds import AsyncVerb, CompoundVerb, OperationVerb, Result, Verb
 from raftq_cluster.apis.reading import cut, long_poll, one_task, only_row
 from raftq_cluster.apis.shard_rules import LOCAL, Forward
 from raftq_cluster.backends.api import FIRST_PAGE, ReadResult, TaskPage
 from raftq_cluster.core import queries
-from raftq_cluster.core.field_types import content_bytes, headers_of
+from raftq_cluster.core.field_types import content_bytes
 from raftq_cluster.core.outcomes import LogsRead, TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.listings import check_listing
@@ -29,7 +30,7 @@ from raftq_cluster.service.checks.times import with_checked_times
 from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.protocol import requests, responses
-from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, compute, convert_rows
+from raftq_cluster.service.protocol.long_replies import QUICK_BYTES, convert_rows
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal
 
@@ -100,12 +101,7 @@ async def _read_listing(
         paged = await service.read(page, stale=is_stale)
         rows, cursor = paged.value
         if wanted.text:
-            # Apply the text filter again here. The backend does not search large values, so it returns their tasks
-            # whether they match or not.
-            size_bytes = sum(
-                [len(row.value) + len(row.err) + len(headers_of(row.optional)) for row in rows]
-            )
-            rows = await compute(service, size_bytes, partial(list, filter(wanted.has_text, rows)))
+            rows = await with_text(service, rows, wanted)
         return paged.index, rows, cursor, UNSET
     limit = len(query.ids) or query.limit
     answer = await service.read(query._replace(limit=limit + 1), stale=is_stale)

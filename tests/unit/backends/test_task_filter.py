@@ -6,6 +6,7 @@ from tests.support.state_machine.task_table import START_MS, TaskTable
 from raftq.wire.jobs import ActionRequest
 from raftq_cluster.backends.task_filter import TaskFilter
 from raftq_cluster.core.field_types import with_fields
+from raftq_cluster.core.tables.task_logs import NO_LOGS
 from raftq_cluster.service.protocol.responses import task_document
 
 # For each field: a value, and the tasks that it selects.
@@ -43,5 +44,5 @@ def test_has_fields_agrees_with_may_select(field: str) -> None:
     value, expected = CASES[field]
     wanted, tasks = TaskFilter(**{field: value}), table.machine.tasks.values()
     documents = [task_document(it.row(True), with_value=True, now_ms=table.now_ms) for it in tasks]
-    assert {task.id for task in tasks if wanted.may_select(task)} == expected
+    assert {task.id for task in tasks if wanted.may_select(task, NO_LOGS)} == expected
     assert {task.id for task in documents if wanted.has_fields(task)} == expected
