@@ -9,13 +9,21 @@ def offboard(client: raftq.Client, path: str, group: str) -> bool:
     client.groups.configure(path, group)  # removes its plans
     client.groups.resume(path, group)
     client.delete_tasks(path, group=group)  # skips running jobs, and workflows that have not ended
+    if states_of(client, path, group) - {"failed"}:
+        return False
+    client.delete_tasks(path, group=group, force=True)  # skips cleanup, such as a failed refund
+    if states_of(client, path, group):
+        return False
+    client.history.delete(path, group=group)
+    return True
+
+
+def states_of(client: raftq.Client, path: str, group: str) -> set[str]:
+    """Return the states of the tenant's remaining jobs."""
+    states: set[str] = set()
     cursor = ""
     while True:
         page = client.jobs.list(path, cursor, group=group, omit_values=True)
-        if any(job.state != "failed" for job in page.tasks):
-            return False
+        states |= {job.state for job in page.tasks}
         if not (cursor := page.next):
-            break
-    client.delete_tasks(path, group=group, force=True)
-    client.history.delete(path, group=group)
-    return True
+            return states

@@ -10,7 +10,9 @@ export async function offboard<App>(raftq: Client<App>, path: string, group: str
   for await (const page of raftq.pages("GET", "/v1/jobs", { ...tenant, omit_values: true })) {
     if (page.tasks.some((job) => job.state !== "failed")) return false;
   }
-  for await (const _ of raftq.pages("POST", "/v1/delete-tasks", { ...tenant, force: true }));
+  for await (const page of raftq.pages("POST", "/v1/delete-tasks", { ...tenant, force: true })) {
+    if (page.workflows) return false; // cleanup remains, such as a failed refund
+  }
   await raftq.request("POST", "/v1/history/delete", tenant);
   return true;
 }

@@ -20,7 +20,7 @@ from msgspec import UNSET
 from raftq.model.tasks import Change, Task
 from raftq.wire.documents import JobState, ReasonCode
 from raftq.wire.job_header import OWED, decode_header
-from raftq.wire.names import RESERVED_HEADER_PREFIX, done_queue
+from raftq.wire.names import CLEANUP_HEADER, RESERVED_HEADER_PREFIX, SHIELD_HEADER, done_queue
 
 State: TypeAlias = JobState
 
@@ -70,6 +70,11 @@ def has_failed(task: Task) -> bool:
 def is_kept(task: Task, function_keep_ms: int | None) -> bool:
     """Return whether a job's result can be read after its end."""
     return task.keep_ms > 0 or function_keep_ms is not None
+
+
+def is_cleanup(task: Task) -> bool:
+    """Return whether a task cleans up after a workflow. Then so does all work that it starts."""
+    return task.headers.get(CLEANUP_HEADER if task.parent else SHIELD_HEADER) == "on"
 
 
 def app_headers(task: Task) -> dict[str, str]:

@@ -36,8 +36,11 @@ SQS_PREFIX: Final = "/sqs/"  # of the queues that clients of the SQS API create
 RESERVED_HEADER_PREFIX: Final = "raftq-"
 # The job history does not record a task that has this header with the value "off".
 HISTORY_HEADER: Final = "raftq-history"
-# The task header that is "on" for a child that runs to its end even if its workflow is cancelled.
+# The task header that is "on" for a child that runs to its end even if its workflow is cancelled. On a task without a
+# parent, it marks *cleanup*: work that an undo or a cancelled workflow has started, and that offboarding must not lose.
 SHIELD_HEADER: Final = "raftq-shield"
+# A child can be shielded without being cleanup, because it has an undo. So a cleanup child also has this header.
+CLEANUP_HEADER: Final = "raftq-cleanup"
 
 MAX_QUEUE_BYTES: Final = 256  # of a queue's name in UTF-8
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(_DONE_SUFFIX)

@@ -107,15 +107,6 @@ class Command(OrderedFuture):
         if not is_optional(row):
             commands.fork_point.note(row)
 
-    def is_shielded(self, *, is_cancel_requested: bool) -> bool:
-        """Return whether a new child is exempt from bulk cancellations.
-
-        It is exempt if it has or is an undo, or if it is part of the cleanup after this workflow's cancellation.
-        """
-        return self.kind in CHILD_KINDS and bool(
-            self.undo or self.row.undoes or is_cancel_requested
-        )
-
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the future at once, as callers such as ``asyncio.timeout`` expect.
 

@@ -15,7 +15,7 @@ from tests.support.in_process.deployments import Cluster, over
 from tests.support.in_process.node import ELSEWHERE, POSTGRES, RAFT, http_server
 
 import raftq
-from raftq.cli.error_messages import OK
+from raftq.cli.error_messages import CONFLICT, NOTHING, OK
 
 pytestmark = [pytest.mark.real_time, pytest.mark.asyncio, pytest.mark.slow]
 
@@ -24,6 +24,7 @@ ADA, BOB = "ada@example.org", "bob@example.org"
 PADDING = "x " * 50_000  # moves a journal to disk
 
 shop, billing = raftq.App("/shop"), raftq.App("/billing")
+cleaned: list[str] = []
 
 
 @shop.topic
@@ -45,11 +46,41 @@ async def conversation(flow: raftq.AsyncFlow) -> None:
     await flow.receive("close")
 
 
+@shop.topic
+def refunded(tenant: str) -> None: ...
+
+
+@billing.job(on=refunded)
+async def book(tenant: str) -> None:
+    cleaned.append("book")
+
+
+@shop.job
+async def notify(tenant: str) -> None:
+    cleaned.append("notify")
+    raftq.current_job().then(refunded, tenant)
+
+
+@shop.job
+async def refund(tenant: str) -> None:
+    cleaned.append("refund")
+    raftq.current_job().then(notify, tenant)
+
+
+@shop.workflow
+async def order(flow: raftq.AsyncFlow) -> None:
+    try:
+        await flow.receive("shipped")
+    except asyncio.CancelledError:
+        await flow.enqueue(refund, flow.group)
+        raise
+
+
 @pytest_asyncio.fixture(params=[RAFT, POSTGRES, ELSEWHERE])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     async with over("http", http_server, request.param)() as cluster:
         shop.client = billing.client = cluster.blocking_client()
-        for topic, job in ((mailed, meter),):
+        for topic, job in ((mailed, meter), (refunded, book)):
             assert (await run(cluster, f"topics subscribe {topic.queue} {job.queue}")).code == OK
         yield cluster
 
@@ -143,3 +174,22 @@ async def test_offboarding_by_guide_leaves_nothing_in_other_apps_or_topics(clust
     assert await offboard(cluster) == OK
     assert ADA.encode() not in await stored(cluster, tmp_path)
     assert len((await cluster.client().jobs.list("/", text=BOB)).tasks) == 2
+
+
+async def test_offboarding_by_guide_waits_for_all_cleanup(cluster: Cluster) -> None:
+    cleaned.clear()
+    stages = [refund.queue, notify.queue, refunded.queue, book.queue]
+    for queue in stages:
+        assert (await run(cluster, f"queues pause {queue}")).code == OK
+    await asyncio.to_thread(order.options(group="acme").enqueue)
+    await work_until(cluster, order.queue, "suspended")
+    assert await offboard(cluster) == CONFLICT
+    for queue in stages:
+        await work_until(cluster, queue, "waiting")
+        assert await offboard(cluster) == CONFLICT, queue
+        assert (await run(cluster, "rm / --group acme --force --yes")).code == CONFLICT, queue
+        assert (await run(cluster, f"queues resume {queue}")).code == OK
+    await work_until(cluster, "/", "")
+    assert cleaned == ["refund", "notify", "book"]
+    assert await offboard(cluster) != CONFLICT
+    assert (await cluster.client().history.search(group="acme")).records == []

@@ -60,8 +60,8 @@ def command(
     kept, and so are those that are inserted or changed meanwhile.
 
     With --group, it likewise deletes that group's jobs in all states, from the app or function
-    PATH. An app's path includes the group's schedules. Unfinished workflows and their children are
-    kept, and the command fails if any task remains.
+    PATH. An app's path includes the group's schedules. Unfinished workflows, their children and their
+    cleanup are kept, and the command fails if any task remains.
     """
     from raftq.cli.job_actions import fields_of
     from raftq.cli.reports import report_count
@@ -137,8 +137,9 @@ def _report_remaining(
     cancel = command_line("raftq cancel", place, options=options_of(request.filters()))
     if left.workflows:
         invocation.say(
-            f"unfinished workflows and children that remain: {left.workflows}. To end them: {cancel}"
-            " (for dead-lettered ones, with --state failed). To skip their compensations, add --force"
+            f"unfinished workflows, children and cleanup jobs that remain: {left.workflows}. To end workflows: {cancel}"
+            " (for dead-lettered ones, with --state failed). To skip their compensations, add --force."
+            " Cleanup stays until it has run, or you cancel it by its id"
         )
     if left.claimed:
         invocation.say(

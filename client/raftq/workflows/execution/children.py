@@ -27,7 +27,7 @@ from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD
 from raftq.wire.job_header import VALIDATED
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
-from raftq.wire.names import FAILURE_CODES, SHIELD_HEADER, done_queue, is_done_queue
+from raftq.wire.names import CLEANUP_HEADER, FAILURE_CODES, SHIELD_HEADER, done_queue, is_done_queue
 from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.exceptions import Reject
@@ -47,13 +47,17 @@ def insert_of(
     call: ChildCall = command.action
     insert = with_inherited(never_duplicate(call.insert), call.function, parent)
     headers = {**job_state.app_headers(parent), **(insert.headers or {})}
-    if command.is_shielded(is_cancel_requested=is_cancel_requested):
+    is_child = command.kind != "enqueue"
+    is_cleanup = command.row.undoes or is_cancel_requested or job_state.is_cleanup(parent)
+    if is_cleanup or (is_child and command.undo):
         headers[SHIELD_HEADER] = "on"
+    if is_cleanup and is_child:
+        headers[CLEANUP_HEADER] = "on"
     return replace(
         insert,
         headers=headers,
         id=f"{run}.{number}.{token_hex(8)}",
-        parent="" if command.kind == "enqueue" else parent.id,
+        parent=parent.id if is_child else "",
     )
 
 

@@ -521,7 +521,20 @@ class _Cancel(_Action):
                 if id_ not in listed and (self._request.dry_run or not is_changed):
                     # This ancestor belongs to another page, which reports it. Do not count it twice.
                     del self._results[id_]
-        await super()._apply_page([task for task in tasks if task.id not in first], before)
+        others = [task for task in tasks if task.id not in first]
+        # Cleanup must not share a modification with other tasks, because only the first task of a batch is planned.
+        await self._apply({task.id: task for task in others if self._is_spared_cleanup(task)})
+        await super()._apply_page(
+            [task for task in others if not self._is_spared_cleanup(task)], before
+        )
+
+    def _is_spared_cleanup(self, task: wire.Task) -> bool:
+        """Return whether a task is cleanup, which cancelling its group may have caused, and is not dead-lettered."""
+        return (
+            bool(self._request.group)
+            and task.id in self._ancestry.cleanup
+            and task.state != "failed"
+        )
 
     async def _is_left_to_parent(self, task: wire.Task) -> bool:
         ancestors = self._ancestry.ancestors(task)
@@ -545,6 +558,8 @@ class _Cancel(_Action):
             return rules.unchanged(task.id, "is already being cancelled")
         if task.parent and await self._is_left_to_parent(task):
             return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
+        if self._is_spared_cleanup(task):
+            return rules.unchanged(task.id, "cleans up after a workflow")
         if not task.kind and task.state == "running":
             # ``kind`` says whether a task is a job or a workflow. It is unset if the task was enqueued before a worker
             # declared its function, so take the kind from the queue.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from raftq.wire import jobs as api
 from raftq.wire.names import is_done_queue, role_of
+from raftq_cluster.apis.jobs.ancestry import is_cleanup
 from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of
 from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
@@ -181,6 +182,9 @@ class _Action:
                 # Workflows are skipped above, so also skip the children that a workflow still waits for. The workflow
                 # may have to undo their work.
                 rows = [row for row in rows if not owes_outcome(row.optional)]
+        if self._request.group and not is_done_queue(page.query.queue):
+            # Cancelling the group may have caused this work, such as a refund. So not even ``force`` deletes it.
+            rows = [row for row in rows if not is_cleanup(row)]
         skipped = count - len(rows)
         reply.count += await (self._preview(rows) if self._request.dry_run else self._apply(rows))
         reply.workflows += skipped

@@ -76,10 +76,9 @@ def _search(page: LogPage, search: TextSearch) -> tuple[bool, int]:
 
 def _has_text(record: LogRecord, search: TextSearch) -> bool:
     plain = [record.name, record.text] if record.type == log_records.SIGNAL else [record.text]
-    # Decode only the few records whose stored form has the text.
-    return search.matches("", plain, record.value) and search.matches(
-        "", plain, _contents_of(record)
-    )
+    if not search.matches("", plain, record.value):
+        return False  # most records need no decoding
+    return search.matches("", plain, _contents_of(record))
 
 
 def _contents_of(record: LogRecord) -> bytes:
