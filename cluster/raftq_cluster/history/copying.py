@@ -89,12 +89,14 @@ def _count_and_first_time() -> SqlGenerator[tuple[int, int]]:
 
 def _add_unless_recorded(span: Span, rows: list[Row]) -> SqlGenerator[None]:
     """Add renumbered rows, except those that the store has kept when a recovery gave its cluster a new id."""
-    ids = list({row.id for row in rows})
-    sql = (
-        "SELECT id, queue, ended, outcome FROM raftq.history"  # noqa: S608 - no client's text
-        f" WHERE id IN ({', '.join('?' * len(ids))}) AND ended >= ? AND ended <= ? AND position + 0 > 0"
-    )
     times = [row.ended for row in rows]
-    recorded = set(map(tuple, (yield sql, [*ids, min(times), max(times)])))
+    recorded: set[tuple[object, ...]] = set()
+    for chunk in store.chunks(list({(row.id,) for row in rows})):
+        ids = [id_ for (id_,) in chunk]
+        sql = (
+            "SELECT id, queue, ended, outcome FROM raftq.history"  # noqa: S608 - no client's text
+            f" WHERE id IN ({', '.join('?' * len(ids))}) AND ended >= ? AND ended <= ? AND position + 0 > 0"
+        )
+        recorded.update(map(tuple, (yield sql, [*ids, min(times), max(times)])))
     new = [row for row in rows if (row.id, row.queue, row.ended, row.outcome) not in recorded]
     yield from store.add(store.Batch(span, new))

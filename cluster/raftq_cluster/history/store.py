@@ -149,13 +149,16 @@ def add(batch: Batch) -> SqlGenerator[None]:
 
 def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> SqlGenerator[None]:
     """Insert many rows with each statement, because SQLite's thread waits for the GIL after each one."""
-    for chunk in _chunks(rows):
+    for chunk in chunks(rows):
         values = ", ".join([f"({', '.join('?' * len(chunk[0]))})"] * len(chunk))
         yield f"INSERT INTO {table} VALUES {values} {suffix}", list(chain.from_iterable(chunk))  # noqa: S608 - constant
 
 
-def _chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    """Split rows into chunks whose lengths are powers of two, so that few different statements are prepared."""
+def chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    """Split rows into chunks that fit into one statement, with a parameter for each field.
+
+    Their lengths are powers of two, so that few different statements are prepared.
+    """
     start, size = 0, _MAX_INSERTED_ROWS
     while size:
         if start + size <= len(rows) and size * len(rows[0]) <= _max_parameters():
@@ -167,7 +170,7 @@ def _chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 @cache
 def _max_parameters() -> int:
-    """Return SQLite's limit for one statement, which is 999 before version 3.32. Only inserts come close to it."""
+    """Return SQLite's limit for one statement, which is 999 before version 3.32."""
     with closing(sqlite3.connect(":memory:")) as connection:
         return connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 

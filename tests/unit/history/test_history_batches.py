@@ -1,12 +1,11 @@
 """When a node writes its history: soon if it is quiet, in large batches if it is busy and a crash loses nothing."""
 
 import asyncio
-import sqlite3
 import sys
 
 import pytest
 from tests.support.seeded.loop import VirtualLoop
-from tests.unit.history.replicas import Log, Replica
+from tests.unit.history.replicas import Log, Replica, limit_sqlite_parameters
 
 from raftq_cluster.history import keeper, store
 from raftq_cluster.service.service import Service
@@ -76,14 +75,7 @@ async def test_write_respects_the_parameter_limit_of_old_sqlite(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Before 3.32, SQLite allows 999 parameters in a statement: https://www.sqlite.org/limits.html."""
-
-    class Limited(sqlite3.Connection):
-        def __init__(self, *args, **kwargs) -> None:
-            super().__init__(*args, **kwargs)
-            self.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
-
-    monkeypatch.setattr(sqlite3, "connect", Limited)
-    monkeypatch.setattr(store, "_max_parameters", store._max_parameters.__wrapped__)
+    limit_sqlite_parameters(monkeypatch, 999)
     node = Replica(log := Log())
     for _ in range(64):
         await log.end("a")

@@ -1,7 +1,7 @@
 """Backups of the history, restored into the same cluster and into another one."""
 
 import pytest
-from tests.unit.history.replicas import Log, Replica, gaps_of
+from tests.unit.history.replicas import Log, Replica, gaps_of, limit_sqlite_parameters
 
 from raftq.wire.formats import decode, encode
 from raftq.wire.history import DeleteRequest, SearchRequest, StatsRequest
@@ -65,6 +65,16 @@ async def test_copy_renumbered_gives_all_members_the_records_beside_their_own() 
     await peer.history.repair(node)
     assert await peer.values() == [*"abc", "before", "after"]
     assert (await node.page(), await gaps_of(peer)) == (await peer.page(), [])
+
+
+async def test_copy_renumbered_respects_the_parameter_limit_of_sqlite(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    limit_sqlite_parameters(monkeypatch, 100)
+    monkeypatch.setattr(store, "BATCH_ROWS", 100)
+    node = Replica(log := later_log())
+    await copying.copy_renumbered(await backup_with(*"a" * 100), node.database, log.time_ms)
+    assert await counted(node) == 100
 
 
 async def test_copy_renumbered_replaces_earlier_restore_on_all_members() -> None:
