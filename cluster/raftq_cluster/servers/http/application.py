@@ -13,7 +13,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from raftq.wire.codes import CODES
 from raftq.wire.sizes import LARGE_BYTES
@@ -145,7 +145,8 @@ class Application:
                 endpoint = other
         try:
             client = self._admit(request, endpoint)
-            if "Expect" in request.headers:
+            # HTTP/1.0 has no interim responses (RFC 9110, 10.1.1).
+            if "Expect" in request.headers and request.version >= HttpVersion11:
                 await _send_continue(request, client, endpoint)
             response = await endpoint.route.handler(request, client)
         except (asyncio.CancelledError, ConnectionError):

@@ -175,6 +175,15 @@ async def test_expect_continue_rejects_oversized_body_before_upload() -> None:
 
 
 @pytest.mark.asyncio
+async def test_expect_continue_is_ignored_in_http_1_0() -> None:
+    head, body = HEAD.replace(b"HTTP/1.1", b"HTTP/1.0"), b'{"queues":["/a"]}'
+    async with serving() as node, node.peer() as peer:
+        await peer.send(head + b"Content-Length: %d\r\nExpect: 100-continue\r\n\r\n" % len(body))
+        await peer.send(body)
+        assert (await peer.answer()).status == 200
+
+
+@pytest.mark.asyncio
 async def test_expect_continue_accepts_body_within_limit() -> None:
     body = b'{"queues":["/a"]}'
     async with serving() as node, node.peer() as peer:
