@@ -1,5 +1,6 @@
 # Settings of the chart. docs/deploying.md#kubernetes says how to make the secrets.
 image: raftq:0.3.0 # docker build --tag YOUR_REGISTRY/raftq:0.3.0 .
+name: "" # of all objects and pods; "" is the name of the release, but a parent chart must set one
 backend: raft # or postgres; it cannot be changed after the installation
 nodes: 3 # with Raft, 3 tolerate one failure and 5 tolerate two; up to 5 have certificates
 
@@ -18,7 +19,7 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi} # tasks can take a quarter of it
 
-settings: {} # of raftqd, such as {RAFTQ_SNAPSHOT_BYTES: "64MiB"}
+settings: {} # of raftqd, such as {RAFTQ_SNAPSHOT_BYTES: "64MiB"}; they replace the chart's own variables
 
 automountServiceAccountToken: false # true if pods use their service account tokens: docs/security.md
 

@@ -2,7 +2,7 @@
 Both backends use a StatefulSet, so certificates and client URLs are the same, and Kubernetes refuses an upgrade that
 changes the backend. No other object depends on the backend, so such a failed upgrade does not disturb the nodes.
 */ -}}
-{{- $name := .Release.Name -}}
+{{- $name := include "raftq.name" . -}}
 {{- $raft := eq .Values.backend "raft" -}}
 apiVersion: v1
 kind: Service

@@ -1,4 +1,4 @@
-{{- $name := .Release.Name -}}
+{{- $name := include "raftq.name" . -}}
 {{- if .Values.metrics.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
