@@ -63,7 +63,7 @@ _COMMANDS: Final = """# Reference: the raftq command
 
 _FIXED: Final = {
     "max_queue_name_bytes": (MAX_QUEUE_BYTES, "the name of a queue; printable and without spaces"),
-    "max_id_bytes": (names.MAX_ID_BYTES, "the id of a task or a doc; printable and without spaces"),
+    "max_id_bytes": (names.MAX_ID_BYTES, "an id; printable and without spaces; for a task, not `.` or `..`"),
     "max_claimant_bytes": (names.MAX_CLAIMANT_BYTES, "the name of a claimant; printable and without spaces"),
     "max_group_bytes": (MAX_GROUP_BYTES, "the name of a group; printable and without spaces"),
     "max_key_bytes": (names.MAX_KEY_BYTES, "an idempotency key; printable and without spaces"),

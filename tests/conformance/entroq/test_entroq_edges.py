@@ -56,6 +56,15 @@ async def test_07_and_11_move_keeps_task_and_tasks_lists_whole_queue(protocol: i
         assert moved["id"] not in {task["id"] for task in await eq.tasks(queue="/q")}
 
 
+@pytest.mark.parametrize(("id_", "status"), [(".", 400), ("..", 400), ("...", 200)])
+async def test_modify_refuses_a_new_id_that_urls_cannot_hold(
+    protocol: int, id_: str, status: int
+) -> None:
+    async with serving() as node, entroq(node, protocol) as eq:
+        request = {"claimantId": "c", "inserts": [eq.insert("/q", id=id_)]}
+        assert (await eq.ask("POST", "/modify", request)).status == status
+
+
 async def test_20_modify_applies_no_part_if_any_fails(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         one, two = await put(eq, id="one", value="kept"), await put(eq, id="two")

@@ -287,6 +287,8 @@ FIELDS = [
     Bad("an attempt below 0", insert(attempt=-1), "invalid", "inserts[0].attempt"),
     Bad("an empty id", insert(id=""), "invalid", "inserts[0].id"),
     Bad("an id with a space", insert(id="a b"), "invalid", "inserts[0].id"),
+    Bad("an id that is a dot", insert(id="."), "invalid", "inserts[0].id"),
+    Bad("an id that is two dots", insert(id=".."), "invalid", "inserts[0].id"),
     Bad("a change without a version", modify(changes=[{"id": "t"}]), "invalid", "changes[0]"),
     Bad("a change of two times", modify(changes=[{"id": "t", "version": 0, "at": 1, "lease_ms": 1}]),
         "invalid", "changes[0]"),

@@ -42,6 +42,13 @@ def check_id(id_: str, field: str = "id") -> None:
     _check(id_, "an id", field, MAX_ID_BYTES, "max_id_bytes")
 
 
+def check_new_id(id_: str) -> None:
+    """Validate the id of a new task, which must also work in the path of a URL. Raises as :func:`check_queue`."""
+    check_id(id_)
+    if id_ in {".", ".."}:
+        raise Refusal("invalid", "an id cannot be . or .., which URL parsers remove", field="id")
+
+
 def check_ids(ids: list[str], path: str) -> None:
     """Validate the ids that were taken from the request's list at ``path``. Raises as :func:`check_queue`."""
     for position, id_ in enumerate(ids):
