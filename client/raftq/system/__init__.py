@@ -1,1 +1,1 @@
-"""What clients and nodes use of their operating system: clock, resolver, time zones, command line and stderr."""
+"""What clients and nodes use of the system: clock, resolver, time zones, files, command line and stderr."""
