@@ -58,6 +58,8 @@ class Command(OrderedFuture):
     first_number = 0
     key = ""  # the idempotency key
     is_exact = True  # the option ``exact``
+    # Whether the arguments have a set, and no journal entry has recorded the call; see ``Commands.refused``.
+    has_new_set = False
     # Computes ``row.inputs``. That is put off, because a replay needs it only if the digests differ.
     hash_inputs: Callable[[], str] | None = None
     code: object = None  # of a step's function; it tells apart lambdas, which share a name
@@ -236,6 +238,24 @@ class Commands:
         )
         return [command for command in self.pending if not is_held or command.kind == "timer"]
 
+    def refused(self) -> list[Command]:
+        """Return the pending calls that may never start, because their arguments have a set.
+
+        The callee's copy of a set can have another order than the body's, so the body could pair it wrongly with the
+        result. An undo is exempt, because nothing reads its result.
+        """
+        return [
+            command for command in self.pending if command.has_new_set and not command.row.undoes
+        ]
+
+    def check_none_refused(self) -> None:
+        """Raise CodeChanged if a call is refused. An exception in the body would run the workflow's undos."""
+        if refused := self.refused():
+            raise CodeChanged(
+                f"{refused[0].row.name} would get a set, whose order can differ from the workflow's:"
+                " pass sorted(items), and take it as a list"
+            )
+
     def describe_in(self, entry: JournalEntry) -> None:
         entry.cancelled = self.cancelled_timers
         if entry.commands and sum(row.kind == "timer" for row in entry.commands) > 1:
@@ -257,6 +277,7 @@ class Commands:
         command.row, command.hash_inputs = row, None
         command.number = self.count
         command.refusal = None
+        command.has_new_set = False
         command.first_number = command.first_number or command.number
         command.key = command.key or f"{self.run_name}.{command.number}"
         self.last_recorded = command

@@ -31,15 +31,20 @@ class Item:
     number: int
 
 
+@dataclass
+class Palette:
+    colours: set[str]
+
+
 def record(order: str, action: str) -> str:
     with Path(os.environ["SHOP_RUNS"]).open("a") as runs:
         runs.write(json.dumps([order, action, TURN, raftq.__file__]) + "\n")
     return f"{order} {action}"
 
 
-def reserve(order: str, colours: set[str], sizes: list[int]) -> dict[str, int]:
+def reserve(order: str, palette: Palette, sizes: list[int]) -> dict[str, int]:
     record(order, "reserve")
-    return dict.fromkeys(sorted(colours), len(sizes))
+    return dict.fromkeys(sorted(palette.colours), len(sizes))
 
 
 def refund(receipt: str) -> None:
@@ -82,7 +87,7 @@ def deliver(flow: raftq.Flow, item: Item) -> str:
 @app.workflow(keep="1h")
 async def order(flow: raftq.AsyncFlow, name: str, turn: int) -> str:
     token = flow.uuid()
-    stock = await flow.step(reserve, name, {"red", "green", "blue"}, list(range(200)))
+    stock = await flow.step(reserve, name, Palette({"red", "green", "blue"}), list(range(200)))
     await flow.options(undo=refund).step(record, name, "charge")
     await flow.step(lambda: record(name, "confirm") + str(token))
     await flow.child(label, name, "first label")

@@ -40,3 +40,9 @@ def impatient():
     token = WAITS_FOR_CAPACITY.set(False)
     yield
     WAITS_FOR_CAPACITY.reset(token)
+
+
+@pytest.fixture
+def records_sets(monkeypatch):
+    """Record calls that have a set among their arguments, as versions 0.1.0 and 0.2.0 do."""
+    monkeypatch.setattr("raftq.workflows.calls.values.has_set", lambda _: False)

@@ -227,6 +227,7 @@ def assert_is_refused(path, app, jobs, hint, value, text):
 
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("kind", [*ARRIVES, *IS_REFUSED, *ARRIVES_FROM_WORKERS])
+@pytest.mark.usefixtures("records_sets")
 def test_value_arrives_unchanged_or_sender_gets_error(app, jobs, kind, path):
     hint, value, *error = (ARRIVES | IS_REFUSED | ARRIVES_FROM_WORKERS)[kind]
     if kind in IS_REFUSED or (kind in ARRIVES_FROM_WORKERS and path in FROM_PRODUCERS):

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -16,7 +17,7 @@ from msgspec import UNSET, Raw
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.alignment import sets_in, sort_sets
 from raftq.jobs.serialization.arguments import Result
-from raftq.jobs.serialization.records import copy_of
+from raftq.jobs.serialization.records import IMMUTABLE, copy_of
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_json, encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
@@ -104,6 +105,24 @@ def listed(items: Iterable[Any]) -> list[Any]:
     if isinstance(items, set | frozenset):
         raise TypeError("a set has another order in each process: pass sorted(items) to flow.map")
     return list(items)
+
+
+def has_set(arguments: Iterable[object]) -> bool:
+    """Return whether there is a set among the arguments, or in their lists, tuples and dicts. Records are skipped."""
+    groups: list[Iterable[object]] = [arguments]
+    seen = set()
+    for group in groups:
+        for part in [part for part in group if type(part) not in IMMUTABLE]:
+            if isinstance(part, set | frozenset):
+                return True
+            if id(part) in seen:
+                continue
+            seen.add(id(part))
+            if isinstance(part, dict):
+                groups.append([*part.values()])
+            elif isinstance(part, list | deque) or type(part) is tuple:  # a named tuple is a record
+                groups.append([*part])
+    return False
 
 
 def comparable_chunk(chunk: object, text: Raw) -> Raw:

@@ -173,6 +173,8 @@ class Endings:
             return ""
         if error.step in [done.number for done in machine.withheld.waiting() if not done.changed]:
             return ""  # a fork would repeat the step, and then need the same hint
+        if machine.commands.refused():
+            return ""  # a fork would make the same call
         step = last_without_obstacle(machine.entries, error.step or machine.commands.count + 1)
         command = fork_command(self._task.id, step)
         return f"\nTo run it with this code from step {step} on: {command}" if step else ""

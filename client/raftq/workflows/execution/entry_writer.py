@@ -220,7 +220,7 @@ class EntryWriter:
             for command in commands
         ]
         entry = wire.JournalEntry(now_ms, events, rows, worker=self._worker_name)
-        entry.is_partial = len(commands) < len(self._machine.recordable())
+        entry.is_partial = len(commands) < len(self._machine.asked())
         return self._machine.with_metadata(entry)
 
     def _record(self, commands: Sequence[Command], entry: wire.JournalEntry) -> None:

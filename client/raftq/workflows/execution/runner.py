@@ -439,7 +439,8 @@ class Runner:
         """Return whether this worker has nothing left to do for the workflow once the events in ``fed`` are stored."""
         machine = self._machine
         commands = self._machine.recordable()
-        if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
+        is_busy = self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS
+        if is_busy or machine.commands.refused():
             return False
         if machine.outcome is None and _result_bytes(fed) > wire.MAX_PAYLOAD_BYTES:
             # Avoid ending the claim with a large journal entry, which is expensive to read. The next claim rereads the
@@ -510,6 +511,7 @@ class Runner:
 
     def _end_claim(self, writer: EntryWriter) -> Completion:
         self._machine.withheld.check()
+        self._machine.commands.check_none_refused()
         self._note_progress()
         if not self._machine.is_over():
             # If the last journal entry is large, add an empty entry, which is cheap to read. The next claim rereads the

@@ -104,6 +104,7 @@ def test_replay_stops_at_a_call_with_other_data(app, jobs, call, case):
 
 @pytest.mark.parametrize("is_rollback", [False, True])
 @pytest.mark.parametrize("case", DEPLOYS)
+@pytest.mark.usefixtures("records_sets")
 def test_replay_accepts_other_fields(app, jobs, case, is_rollback):
     old, new = DEPLOYS[case][:: -1 if is_rollback else 1]
     handle = deployed(app, jobs, old, new, lambda flow, value: flow.step(ignore, value))
