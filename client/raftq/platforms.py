@@ -118,3 +118,13 @@ def resident_bytes() -> int:
     import psutil
 
     return int(psutil.Process().memory_info().rss)
+
+
+def initial_environ() -> dict[str, str]:
+    """Return the environment with which this process was started, or the current one if the system does not tell."""
+    import psutil
+
+    with suppress(psutil.Error, OSError):
+        if environ := psutil.Process().environ():
+            return dict(environ)
+    return dict(os.environ)

@@ -4,8 +4,9 @@ import atexit
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -21,16 +22,18 @@ def process_command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-def execute_again(directory: str, environ: Mapping[str, str]) -> NoReturn:
-    """Replace this program by a new run of its command line."""
+def execute_again(command: list[str], directory: str, environ: Mapping[str, str]) -> NoReturn:
+    """Replace this program by a new run of its command line, ``command``."""
     change_directory(directory)
     atexit._run_exitfuncs()  # execve would skip the exit hooks
     sys.stdout.flush()
     for descriptor in environ.get(PIPE_VARIABLE, "").split():
         os.set_inheritable(int(descriptor), True)
     if not IS_POSIX:  # there, execve would exit with 0 at once
-        sys.exit(subprocess.call(process_command(), env=environ))  # noqa: S603 - the same command
-    os.execve(sys.executable, process_command(), environ)  # noqa: S606 - the same command
+        sys.exit(subprocess.call(command, env=environ))  # noqa: S603 - the same command
+    # debugpy wraps ``os.execve`` to connect to its adapter, which the exit hooks have ended.
+    execve: Callable[..., NoReturn] = import_module("posix").execve
+    execve(sys.executable, command, environ)
 
 
 def working_directory() -> str:

@@ -191,7 +191,7 @@ def reexec(directory: str) -> NoReturn:
     SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {Signals.SIGUSR2, *_ACTIONS} - _STOP_SIGNALS)
-    execute_again(directory, {**os.environ, RELOADED_VARIABLE: "1"})
+    execute_again(process_command(), directory, {**os.environ, RELOADED_VARIABLE: "1"})
 
 
 def _has_terminal() -> bool:

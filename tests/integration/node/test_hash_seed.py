@@ -1,7 +1,8 @@
-"""``raftq work`` and ``raftq check --against`` replay workflows with one hash seed, so that a set has one order."""
+"""``raftq work`` and ``raftq check --against`` replay workflows with one hash seed, however they are started."""
 
 import subprocess
 import sys
+import zipapp
 from contextlib import contextmanager
 
 import pytest
@@ -99,16 +100,41 @@ def test_work_keeps_a_random_seed_for_an_app_without_workflows(site):
     assert site.lines("imports") == ["fresh"]
 
 
-def test_work_does_not_restart_a_program_that_calls_it(site):
-    (site.folder / "main.py").write_text("from raftq.cli.__main__ import main; main()")
-    site.hash_in(sys.executable, "main.py", "work", "shop")
+def test_work_does_not_restart_a_program_that_passes_its_own_arguments(site):
+    (site.folder / "main.py").write_text("from raftq.cli.main import root; root(['work', 'shop'])")
+    site.hash_in(sys.executable, "main.py", "serve")
     assert site.lines("imports") == ["fresh"]
 
 
-def test_work_refuses_workflows_if_python_ignores_the_seed(site):
-    refused = site.run(sys.executable, "-E", "-m", "raftq", "work", "shop")
-    assert refused.returncode == 2
-    assert "without -E and -I" in refused.stderr
+def test_work_has_the_shared_seed_in_an_archive(site):
+    (site.folder / "app").mkdir()
+    zipapp.create_archive(
+        site.folder / "app", site.folder / "worker.pyz", main="raftq.cli.__main__:main"
+    )
+    assert site.hash_in(sys.executable, "worker.pyz", "work", "shop") == hash_with("1")
+
+
+def test_work_has_the_seed_of_the_user_although_python_ignores_its_variables(site):
+    """The scripts that pipx installs have ``-E``."""
+    command = (sys.executable, "-E", "-m", "raftq", "work", "shop")
+    assert site.hash_in(*command, PYTHONHASHSEED="77", PYTHONHOME="/missing") == hash_with("77")
+
+
+# Like ``opentelemetry-instrument``, it removes itself from the environment. Like debugpy, it wraps ``os.execve``.
+TRACER = """
+import os
+del os.environ["PYTHONPATH"]
+os.execve = None
+with open("tracers", "a") as file:
+    print("loaded", file=file)
+"""
+
+
+def test_work_starts_again_below_a_tracer_or_a_debugger(site):
+    (tracer := site.folder / "tracer").mkdir()
+    (tracer / "sitecustomize.py").write_text(TRACER)
+    assert site.hash_in(*RAFTQ, "work", "shop", PYTHONPATH=str(tracer)) == hash_with("1")
+    assert site.lines("tracers") == ["loaded", "loaded"]
 
 
 def test_check_against_replays_with_the_seed_of_the_workers(site):
@@ -118,9 +144,3 @@ def test_check_against_replays_with_the_seed_of_the_workers(site):
     with site.worker(*RAFTQ, "work", "shop"):
         names["order"].enqueue().send("begin", wait=50)
     assert site.run(*RAFTQ, "check", "--against", "shop").stdout.startswith("OK")
-
-
-def test_check_against_needs_no_seed_without_workflows(site):
-    (site.folder / "shop.py").write_text(SHOP)
-    checked = site.run(sys.executable, "-E", "-m", "raftq", "check", "--against", "shop")
-    assert checked.stdout.startswith("OK")
