@@ -78,6 +78,9 @@ TOPICS_BY_NAME: Final = Feature(3, "An app's limits and group pauses leave its t
 DELETES_WHOLE_WORDS: Final = Feature(
     3, "You can delete records by text, which matches whole words."
 )
+REOPENS_WORKFLOWS: Final = Feature(
+    3, "A signal can start an ended workflow again.", ("InsertOptions.key_rule=replace_ended",)
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -94,4 +97,5 @@ FEATURES: Final[Sequence[Feature]] = (
     HELD_SUBSCRIPTIONS,
     TOPICS_BY_NAME,
     DELETES_WHOLE_WORDS,
+    REOPENS_WORKFLOWS,
 )

@@ -40,6 +40,7 @@ from raftq_cluster.apis.workflows.rules import (
     workflow_document,
 )
 from raftq_cluster.apis.workflows.timelines import add_timeline
+from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.operations import Operation
@@ -249,7 +250,7 @@ def _object(value: object, field: str) -> bytes:
     return text
 
 
-def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
+def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> op.Modify:
     """Build the operation for a modification.
 
     Remove a prefix such as ``inserts[0].`` from the field of an error, because the client's request has no such list.
@@ -268,7 +269,6 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest) -> Operati
     """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
     _check_function(document.workflow)
     insert = _insert_of(document, document.workflow, document.key)
-    insert.if_key_exists = document.if_key_exists
     insert.at = document.at
     insert.max_delay_ms = document.max_delay_ms
     insert.after = document.after
@@ -286,7 +286,7 @@ def _insert_of(start: api.WorkflowStart, workflow: str, key: str) -> wire.Insert
         job_header=Raw(json.encode(start.job_header)) if start.job_header else UNSET,
         kind="workflow",
         key=key,
-        if_key_exists="keep",
+        if_key_exists=start.if_key_exists,
         delay_ms=start.delay_ms or UNSET,
         priority=start.priority,
         group=start.group,
@@ -329,7 +329,16 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest) -> Opera
         if not (document.workflow and document.key):
             raise Refusal("invalid", "start needs workflow and key instead of id", field="start")
         modify.inserts = [_insert_of(document.start, document.workflow, document.key)]
-    return _operation_of(service, modify)
+    return _replacing_only_ended(_operation_of(service, modify))
+
+
+def _replacing_only_ended(modify: op.Modify) -> op.Modify:
+    """Let a signal's start replace only a workflow that has ended, so that concurrent senders reach the same run."""
+    if not modify.inserts or modify.inserts[0].options_or_default.key_rule != op.REPLACE:
+        return modify
+    (insert,) = modify.inserts
+    options = insert.options_or_default._replace(key_rule=op.REPLACE_ENDED)
+    return modify._replace(inserts=[insert._replace(options=options)])
 
 
 def render_signal(index: int, outcome: Outcome) -> api.DeliveryReply:

@@ -312,7 +312,7 @@ def test_with_start_passes_time_zones_and_options_or_refuses_them(app, jobs):
     assert handle.update(fill, 0) == "Europe/Rome"
     task = app.client.task(handle.id)
     assert (task.group, task.keep_ms) == ("g", 3_600_000)
-    for options in ({"key": None}, {"replace": True}, {"at": at}, {"history": False}):
+    for options in ({"key": None}, {"at": at}, {"history": False}):
         with pytest.raises(TypeError, match="with_start"):
             zone.options(**{"key": "k"} | options).with_start(at)
 

@@ -297,8 +297,8 @@ class _Tally:
             )
         started = inbox.started_by(state, modify)
         for post in more.posts:
-            task: inbox.Recipient | None = inbox.recipient(state, post)
-            task = started.get((post.queue, post.key)) if task is None else task
+            new = None if post.id else started.get((post.queue, post.key))
+            task = inbox.recipient(state, post) if new is None else new
             if task is None:
                 self.growth.is_complete = False
             elif inbox.receipt(self._state, task).accepted or task.id in self._places:

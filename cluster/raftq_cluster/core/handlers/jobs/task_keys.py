@@ -12,7 +12,8 @@ it:
 An insert without a rule has the rule ``fail``. If the old task is a workflow, ``replace_failed`` acts like ``keep``. If
 the modification itself deletes or finishes the old task, the key is free under every rule. The rule
 ``replace_failed_or_fail`` is like ``replace_failed``, with "refused" in place of "duplicate". It is for callers that
-rely on the new task's id.
+rely on the new task's id. The rule ``replace_ended`` is for a signal that starts its workflow. It acts like ``replace``
+if the old task has ended (``inbox.reopens``), and otherwise like ``keep``.
 
 Under every rule, an insert is refused if the old task is in another named group. Groups can represent tenants, and one
 tenant must not get another tenant's result or remove its task. There is one exception: a task that has ended by a
@@ -48,6 +49,7 @@ from raftq_cluster.core.handlers.cancellation import REPLACED, continues
 from raftq_cluster.core.handlers.jobs import renumbering, replacements
 from raftq_cluster.core.handlers.jobs.unblocking import remove_ended_links_of
 from raftq_cluster.core.handlers.modify_parts import end_cancelled
+from raftq_cluster.core.handlers.workflows.inbox import reopens
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import STRICT
@@ -93,7 +95,7 @@ def plan(state: State, operation: op.Modify) -> Plan:
         if ended is None:
             result = Plan({}, {}, {}, {}, set(), [])
             ended = _ended_by(operation)
-        _plan_insert(state, result, position, insert, ended)
+        _plan_insert(state, result, operation, position, ended)
         if conflict := group_conflict(state, insert, ended, replaces=position in result.replaced):
             result.refusals.append(Refused("invalid", conflict))
     return result
@@ -121,10 +123,13 @@ def group_conflict(
 
 
 def _plan_insert(
-    state: State, result: Plan, position: int, insert: op.Insert, ended: set[str]
+    state: State, result: Plan, operation: op.Modify, position: int, ended: set[str]
 ) -> None:
+    insert = operation.inserts[position]
     queue, key = insert.queue, key_of(insert.optional)
     rule = insert.options_or_default.key_rule
+    if rule == op.REPLACE_ENDED:
+        rule = op.REPLACE if reopens(state, operation, insert) else op.KEEP_OLD
     old = state.task_keys.latest(queue, key)
     running = state.task_keys.still_running(queue, key)
     if old is None:

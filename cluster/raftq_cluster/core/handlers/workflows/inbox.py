@@ -19,7 +19,8 @@ A signal can address a workflow by its key:
 
 - If the sender retries, a newer workflow may have the key by then, and must not get the signal. So the signal's receipt
   is stored like an idempotency key, and a retry gets the stored receipt.
-- If the key is free, a new signal goes to the workflow that the same modification inserts.
+- If the key is free, a new signal goes to the workflow that the same modification inserts. It also does if the old
+  workflow has ended, and that insert has the rule ``replace_ended``.
 
 A workflow fails if its journal is full, so two limits refuse senders before that happens:
 
@@ -114,7 +115,8 @@ def recipients(
     found: list[Recipient] = []
     started = started_by(state, operation)
     for post in op.more_of(operation).posts:
-        task = recipient(state, post)
+        is_for_new = not post.id and (post.queue, post.key) in started
+        task = None if is_for_new else recipient(state, post)
         queue = post.queue or ("" if task is None else _function_of(task))
         if grants is not None and queue and not allows_signal(grants, queue, post.name):
             if post.queue or allows(grants, READ, queue):
@@ -125,7 +127,7 @@ def recipients(
             task = None  # treat a task that the caller may not read as missing
         if task is not None:
             found.append(task)
-        elif post.id or (post.queue, post.key) not in started:
+        elif not is_for_new:
             which = post.id or f"{post.queue} with the key {post.key!a}"
             return Refused("task_not_found", f"there is no workflow {which}")
         elif earlier := _stored_receipt(state, _receipt_key(post, operation)):
@@ -139,16 +141,33 @@ def recipients(
 def started_by(state: State, operation: op.Modify) -> dict[tuple[str, str], op.Insert]:
     """Return the new workflows that can receive signals from the modification that inserts them.
 
-    A workflow is included only if it is inserted under an unused key. The result is indexed by ``(queue, key)``. It is
-    empty if the modification sends no signals.
+    A workflow is included only if its key is unused, or if it ``reopens`` the key. The result is indexed by
+    ``(queue, key)``. It is empty if the modification sends no signals.
     """
     started = {}
     for insert in operation.inserts if op.more_of(operation).posts else ():
         queue, key = insert.queue, key_of(insert.optional)
         is_workflow = insert.kind == WORKFLOW and work_queue_of(queue) == queue
-        if key and is_workflow and not state.task_keys.is_in_use(queue, key):
+        is_free = not state.task_keys.is_in_use(queue, key) or reopens(state, operation, insert)
+        if key and is_workflow and is_free:
             started[queue, key] = insert
     return started
+
+
+def reopens(state: State, operation: op.Modify, insert: op.Insert) -> bool:
+    """Return whether an insert takes its key from a task that has ended or is cancelled, by the rule ``replace_ended``.
+
+    A dead letter keeps its key, because it may have unread signals and undos to run. The retry of a signal reopens
+    nothing, or two workflows would get that signal.
+    """
+    if insert.options_or_default.key_rule != op.REPLACE_ENDED:
+        return False
+    scoped = insert.queue, key_of(insert.optional)
+    is_over = all(task.has_ended() or task.is_cancelled() for task in state.task_keys.uses(*scoped))
+    posts = [post for post in op.more_of(operation).posts if (post.queue, post.key) == scoped]
+    return is_over and not any(
+        _stored_receipt(state, _receipt_key(post, operation)) for post in posts
+    )
 
 
 def recipient(state: State, post: op.Post) -> Task | None:

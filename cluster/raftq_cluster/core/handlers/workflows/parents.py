@@ -46,7 +46,7 @@ def refusal(operation: op.Modify) -> Refused | None:
             continue
         if options.parent not in appended:
             problem = "the modification must also append to the journal of that existing task"
-        elif options.key_rule in (op.KEEP_OLD, op.REPLACE_FAILED):
+        elif options.key_rule in (op.KEEP_OLD, op.REPLACE_FAILED, op.REPLACE_ENDED):
             problem = "its if_key_exists must be fail or replace, or there may be no new task"
         elif role_of(queue) in ("done", "dead_letter"):
             problem = f"it would not run in {queue}"
