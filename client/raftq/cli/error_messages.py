@@ -44,6 +44,9 @@ _BY_LIMIT: Final = {
     "max_sqs_queues": "list them: raftq queues settings",
     "max_unread_bytes": "see which signals the workflow waits for, and has not read: raftq get ID",
 }
+_OVER_QUOTA: Final = Advice(
+    ERROR, "finish or delete tasks, or raise the prefix's quota in the nodes' tokens file"
+)
 _ADVICE: Final[dict[str, Advice]] = {
     "bad_request": Advice(USAGE),
     "invalid": Advice(USAGE),
@@ -144,6 +147,9 @@ def exit_code_of(error: "RaftqError") -> int:
 def _advice(error: "RaftqError") -> Advice:
     if error.code == "outcome_unknown":
         return Advice(OUTCOME_UNKNOWN, getattr(error, "advice", "look at the queues: raftq queues"))
+    # A prefix's quota has the same name as a queue's setting.
+    if error.limit_name == "max_tasks" and " for the prefix /" in error.detail:
+        return _OVER_QUOTA
     if error.code == "store_full" and error.limit_name in _BY_LIMIT:
         return Advice(ERROR, _BY_LIMIT[error.limit_name])
     return _ADVICE.get(error.code, Advice(ERROR))

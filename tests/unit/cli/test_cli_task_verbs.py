@@ -62,6 +62,17 @@ def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
     assert (ran.code, advice in ran.err) == (1, True)
 
 
+def test_cli_quota_error_points_to_the_tokens_file():
+    def refuse(**_rest):
+        error = Overloaded("the limit max_tasks is 3 for the prefix /shop", code="store_full")
+        error.limit_name = "max_tasks"
+        raise error
+
+    ran = invoke(RecordingClient(modify=refuse), "task", "put", "/shop/mail", "1")
+    assert "quota in the nodes' tokens file" in ran.err
+    assert "--max-tasks" not in ran.err
+
+
 # --- put ---------------------------------------------------------------------------------------
 
 
