@@ -81,6 +81,7 @@ DELETES_WHOLE_WORDS: Final = Feature(
 REOPENS_WORKFLOWS: Final = Feature(
     3, "A signal can start an ended workflow again.", ("InsertOptions.key_rule=replace_ended",)
 )
+STRICT_WITHOUT_MAX_DELAY: Final = Feature(3, "A queue with the order strict refuses max_delay.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -98,4 +99,5 @@ FEATURES: Final[Sequence[Feature]] = (
     TOPICS_BY_NAME,
     DELETES_WHOLE_WORDS,
     REOPENS_WORKFLOWS,
+    STRICT_WITHOUT_MAX_DELAY,
 )

@@ -51,10 +51,12 @@ from raftq_cluster.core.handlers.jobs.unblocking import remove_ended_links_of
 from raftq_cluster.core.handlers.modify_parts import end_cancelled
 from raftq_cluster.core.handlers.workflows.inbox import reopens
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
+from raftq_cluster.core.rules import STRICT_WITHOUT_MAX_DELAY
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import STRICT
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import contents, dependencies, lifecycle, placement
+from raftq_cluster.core.transitions.queue_controls import settings_of
 
 _CHANGED_AND_REPLACED: Final = Refused(
     "invalid", "a task cannot be changed and replaced in the same modification"
@@ -77,7 +79,7 @@ class Plan(NamedTuple):
     freed: dict[int, Task]
     # The positions of the inserts that must not be refused just because their key is in use.
     decided: set[int]
-    # A refusal for each insert whose key belongs to a task of another group.
+    # A refusal for each insert whose key belongs to a task of another group, or whose options the queue cannot keep.
     refusals: list[Refused]
 
 
@@ -96,9 +98,23 @@ def plan(state: State, operation: op.Modify) -> Plan:
             result = Plan({}, {}, {}, {}, set(), [])
             ended = _ended_by(operation)
         _plan_insert(state, result, operation, position, ended)
-        if conflict := group_conflict(state, insert, ended, replaces=position in result.replaced):
+        conflict = group_conflict(state, insert, ended, replaces=position in result.replaced)
+        if conflict := conflict or _order_conflict(state, insert):
             result.refusals.append(Refused("invalid", conflict))
     return result
+
+
+def _order_conflict(state: State, insert: op.Insert) -> str:
+    """Return an error message for a ``max_delay_ms`` that the queue cannot keep (see ``_takes_place``), or ""."""
+    is_checked = state.rules >= STRICT_WITHOUT_MAX_DELAY.log_format
+    if not (is_checked and insert.options_or_default.max_delay_ms):
+        return ""
+    if settings_of(state, insert.queue).order != STRICT:
+        return ""
+    return (
+        f"max_delay cannot be used in {insert.queue}, whose order strict puts each replacement last:"
+        " choose the order fifo"
+    )
 
 
 def group_conflict(
@@ -181,7 +197,7 @@ def _has_failed(task: Task) -> bool:
 
 
 def conflict_refusal(operation: op.Modify, keys: Plan) -> Refused | None:
-    """Refuse two inserts with the same key, and an insert whose key belongs to a task of another group."""
+    """Refuse two inserts with the same key, and the inserts for which ``plan`` has found a refusal."""
     scoped = [
         (insert.queue, key) for insert in operation.inserts if (key := key_of(insert.optional))
     ]

@@ -513,3 +513,19 @@ def test_max_delay_bounds_the_delay_after_a_running_task(client, clock):
 def test_max_delay_is_refused_without_a_shorter_debounce(client, fields):
     with pytest.raises(InvalidRequest, match="max_delay_ms"):
         put(client, "a", max_delay=2, **fields)
+
+
+def test_max_delay_is_refused_in_a_strict_queue(client):
+    client.configure("/q*", order="strict")
+    with pytest.raises(InvalidRequest, match="max_delay cannot be used in /q"):
+        debounce(client, "a")
+    assert client.tasks("/q") == []
+
+
+def test_max_delay_is_accepted_in_a_strict_queue_before_format_3():
+    table = TaskTable()
+    table.machine.rules = 2
+    table.configure("/q", order="strict")
+    options = op.InsertOptions(key_rule=op.REPLACE, max_delay_ms=9)
+    table.insert("/q", "a", optional=OptionalFields(key="k"), options=options)
+    assert [row.id for row in table.tasks("/q")] == ["a"]
