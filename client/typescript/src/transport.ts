@@ -77,11 +77,12 @@ export class Transport {
     let deadline = waitUntil + Math.min(timeoutMs + (waitsForUpload ? uploadMs : 0), MAX_TIMEOUT_MS);
     const errors: RaftqError[] = [];
     let retryUntil = deadline;
+    let tryMs = ATTEMPT_MS;
     let cluster: string | undefined; // that may have applied the call; no other one knows the key
     for (let position = this.#current; ;) {
       const node = this.#nodes[position]!;
       const beganAt = performance.now();
-      const attemptMs = Math.max(1, Math.min(ATTEMPT_MS + uploadMs + request.waitMs, deadline - beganAt));
+      const attemptMs = Math.max(1, Math.min(tryMs + uploadMs + request.waitMs, deadline - beganAt));
       const attempt: Attempt = { ...request, key, cluster, signal, timeoutMs: attemptMs, sendBy: deadline };
       const reply = await this.#attempt(node, attempt);
       if (!(reply instanceof RaftqError)) {
@@ -91,6 +92,8 @@ export class Transport {
       }
       signal?.throwIfAborted();
       errors.push(reply);
+      // The retry of a slow read starts the same work again, so it needs more time.
+      if (!key && !request.waitMs && performance.now() - beganAt > tryMs / 2) tryMs *= 2;
       if (reply.maybeApplied) cluster = attempt.cluster;
       if (reply.maybeApplied && key) deadline = Math.min(deadline, beganAt + MAX_TIMEOUT_MS);
       const pauseMs = this.#pauseMs(errors);

@@ -523,3 +523,30 @@ def test_failure_detector_shortens_timeouts_once_a_node_has_answered_promptly(mo
         detector.note_answer(waited_s)
         timeouts_s.append(detector.timeout_s(1.0, left_s=60))
     assert timeouts_s == [8.0, 8.0, 8.0, 1.0]
+
+
+class SlowChannel(FakeChannel):
+    """Needs 12 seconds for each answer."""
+
+    async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
+        answer = await super().send(verb, body, timeout_s)
+        await asyncio.sleep(min(12, timeout_s))
+        if timeout_s < 12:
+            raise ConnectionLost("no response in time", maybe_applied=True) from TimeoutError()
+        return answer
+
+
+@pytest.mark.asyncio
+async def test_failover_gives_a_slow_read_more_time_with_each_attempt():
+    channel = SlowChannel(b'{"now":7}')
+    failover = Failover([channel], timeouts=AT_ONCE)
+    answer = await failover.call("time", documents.TimeRequest(), documents.TimeReply, timeout_s=60)
+    assert (answer.reply.now, channel.timeouts) == (7, [5, 10, 20])
+
+
+@pytest.mark.asyncio
+async def test_failover_gives_a_read_no_more_time_after_a_quick_failure():
+    channel = FakeChannel(LOST, b'{"now":7}')
+    failover = Failover([channel], timeouts=AT_ONCE)
+    await failover.call("time", documents.TimeRequest(), documents.TimeReply, timeout_s=60)
+    assert channel.timeouts == [5, 5]
