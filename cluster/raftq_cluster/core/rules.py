@@ -82,6 +82,9 @@ REOPENS_WORKFLOWS: Final = Feature(
     3, "A signal can start an ended workflow again.", ("InsertOptions.key_rule=replace_ended",)
 )
 STRICT_WITHOUT_MAX_DELAY: Final = Feature(3, "A queue with the order strict refuses max_delay.")
+SQL_REPLACES_OWN: Final = Feature(
+    3, "An enqueue in SQL replaces no job that has failed in another queue."
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -100,4 +103,5 @@ FEATURES: Final[Sequence[Feature]] = (
     DELETES_WHOLE_WORDS,
     REOPENS_WORKFLOWS,
     STRICT_WITHOUT_MAX_DELAY,
+    SQL_REPLACES_OWN,
 )

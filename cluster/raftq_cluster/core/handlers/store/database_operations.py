@@ -2,14 +2,14 @@
 
 from typing import Final
 
-from raftq.wire.names import dead_letter_queue
+from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import key_of, with_fields
 from raftq_cluster.core.handlers import modify, modify_parts
 from raftq_cluster.core.handlers.jobs import task_keys
 from raftq_cluster.core.operations import DELAY, Change, Insert, InsertCommitted, SkipSerials
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
-from raftq_cluster.core.rules import SQL_REPLACES_FAILED
+from raftq_cluster.core.rules import SQL_REPLACES_FAILED, SQL_REPLACES_OWN
 from raftq_cluster.core.state import State
 from raftq_cluster.core.transitions import lifecycle
 
@@ -49,8 +49,13 @@ def _replace_failed(state: State, insert: Insert) -> str:
     replacing = insert._replace(options=options._replace(key_rule=op.REPLACE_FAILED))
     operation = op.Modify(None, "", [replacing])
     old = task_keys.plan(state, operation).replaced.get(0)
-    if old is not None and options.key_rule == op.KEEP_OLD and not old.is_cancelled():
-        return f"the failed task {old.id} has the same key, and replacing it needs the permission change"
+    if old is not None and not old.is_cancelled():
+        if options.key_rule == op.KEEP_OLD:
+            return f"the failed task {old.id} has the same key, and replacing it needs the permission change"
+        # The role's permissions are known only for the queue of the insert.
+        is_own = work_queue_of(old.shared.origin or old.queue.name) == work_queue_of(insert.queue)
+        if not is_own and state.rules >= SQL_REPLACES_OWN.log_format:
+            return f"the task {old.id} has the same key, and has failed in another queue, so SQL cannot replace it"
     outcome = modify.modify(state, operation)
     return outcome.detail if isinstance(outcome, Refused) else ""
 

@@ -54,3 +54,16 @@ def test_serial_skip_advances_every_queue_that_issued_integer_ids(monkeypatch) -
     assert [table.enq(queue).serial for queue in queues] == [102, 103, 102, 1]
     table.machine = restore(snapshot)
     assert [table.enq(queue).serial for queue in queues] == [2, 3, 2, 1]
+
+
+@pytest.mark.parametrize(("rules", "waiting", "dead"), [(2, ["new"], []), (3, [], ["new"])])
+def test_insert_committed_spares_a_dead_letter_of_another_function(rules, waiting, dead):
+    table, keyed = TaskTable(), OptionalFields(key="k")
+    table.machine.rules = rules
+    table.change(table.insert("/shop/pay", "old", optional=keyed), queue="/bank/pay")
+    table.change(table.tasks("/bank/pay")[0], queue="/bank/pay/err", err="declined")
+    options = op.InsertOptions(key_rule=op.REPLACE_FAILED)
+    table.do(op.InsertCommitted([op.Insert("/shop/pay", "new", optional=keyed, options=options)]))
+    assert [row.id for row in table.tasks("/shop/pay")] == waiting
+    assert [row.id for row in table.tasks("/shop/pay/err")] == dead
+    assert len(table.tasks("/bank/pay/err")) == len(dead)
