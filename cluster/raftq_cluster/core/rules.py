@@ -85,6 +85,7 @@ STRICT_WITHOUT_MAX_DELAY: Final = Feature(3, "A queue with the order strict refu
 SQL_REPLACES_OWN: Final = Feature(
     3, "An enqueue in SQL replaces no job that has failed in another queue."
 )
+COUNTS_MEMBERS: Final = Feature(3, "A shared limit does not name its queues in errors.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -104,4 +105,5 @@ FEATURES: Final[Sequence[Feature]] = (
     REOPENS_WORKFLOWS,
     STRICT_WITHOUT_MAX_DELAY,
     SQL_REPLACES_OWN,
+    COUNTS_MEMBERS,
 )

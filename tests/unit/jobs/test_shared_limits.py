@@ -98,6 +98,16 @@ def test_pause_on_stores_error_as_reason_of_snooze():
         assert "ConnectionError: down" in repr(job.status())
 
 
+def test_pause_on_shows_readers_of_the_limit_only_the_class_of_the_error():
+    partner = Partner(pause_on=ConnectionError, pause_for="1h")
+    partner.error_of = lambda _item: ConnectionError("card 4111")
+    with partner.jobs as jobs:
+        partner.enqueue(4)
+        jobs.advance()
+        texts = repr(partner.app.client.diagnostics.bottlenecks())
+    assert "(ConnectionError)" in texts
+
+
 def test_pause_on_dead_letters_job_that_fails_while_others_succeed():
     partner = Partner(pause_on=ConnectionError)
     partner.error_of = lambda item: ConnectionError() if item == "poison" else None

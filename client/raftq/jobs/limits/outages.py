@@ -78,7 +78,9 @@ class OutageDetector:
             yield
         except Exception as error:
             if self._matches(error) and (scope := self._note_failure(job.id, worked_at)):
-                reason = headline(only_error(errors_in(error)[0]))
+                cause = only_error(errors_in(error)[0])
+                # Clients that may read the limit, but not this job, see the reason of a limit's snooze.
+                reason = type(cause).__name__ if scope == "limit" else headline(cause)
                 raise Snooze(self._pause_s, reason=reason, scope=scope) from error
             raise
         with self._lock:

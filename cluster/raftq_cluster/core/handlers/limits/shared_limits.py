@@ -5,6 +5,7 @@ from typing import Final
 from raftq.wire.names import prefix_of, role_of
 from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.rules import COUNTS_MEMBERS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS
@@ -65,7 +66,10 @@ def _why_no_limit(state: State, row: SettingsRow, *, is_new: bool) -> str:
 
 def _why_still_needed(state: State, name: str) -> str:
     if members := _members_of(state, name):
-        return f"the limit {name} is in use: first remove uses from {', '.join(members)}"
+        # The limit's owner may lack the permission to see these queues.
+        counted = f"the queues that share it ({len(members)})"
+        which = counted if state.rules >= COUNTS_MEMBERS.log_format else ", ".join(members)
+        return f"the limit {name} is in use: first remove uses from {which}"
     return (
         f"the limit {name} has tasks of its own: first remove them" if name in state.queues else ""
     )

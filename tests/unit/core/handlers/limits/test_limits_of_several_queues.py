@@ -229,7 +229,7 @@ def test_resumed_limit_releases_its_own_tasks_from_pause_of_pattern() -> None:
         (configure(A, shared=True), "is a queue"),
         (configure("/m/flow", shared=True), "is a queue"),
         (configure("/m/flow", uses=LIMIT), "flow.child"),
-        (configure(LIMIT), "first remove uses from /m/a, /m/b"),
+        (configure(LIMIT), "first remove uses from the queues that share it (2)"),
         (configure("/m/unused", uses="/m/unused"), "cannot use itself"),
         (change_settings(LIMIT, order="fifo"), "cannot have order"),
         (change_settings("/m/unused", uses=LIMIT), "cannot have uses"),
