@@ -86,6 +86,9 @@ SQL_REPLACES_OWN: Final = Feature(
     3, "An enqueue in SQL replaces no job that has failed in another queue."
 )
 COUNTS_MEMBERS: Final = Feature(3, "A shared limit does not name its queues in errors.")
+OWNER_REMOVES_MEMBER: Final = Feature(
+    3, "The admin of a shared limit can remove a queue from it.", ("ChangeSettings.grants",)
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -106,4 +109,5 @@ FEATURES: Final[Sequence[Feature]] = (
     STRICT_WITHOUT_MAX_DELAY,
     SQL_REPLACES_OWN,
     COUNTS_MEMBERS,
+    OWNER_REMOVES_MEMBER,
 )

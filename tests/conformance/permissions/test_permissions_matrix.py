@@ -443,6 +443,25 @@ async def test_owed_needs_admin_on_all_queues(tmp_path: Path, protocol: str) -> 
                 assert (NEEDS_OPERATOR in answer) == (grant != "all:*"), (grant, request, answer)
 
 
+@pytest.mark.parametrize("store", [MEMORY, ELSEWHERE], indirect=True)
+@pytest.mark.parametrize("protocol", ["http", "text"])
+async def test_owner_of_limit_can_only_remove_its_members(tmp_path: Path, protocol: str) -> None:
+    serving, how, _, _ = PROTOCOLS[protocol]
+    tokens = Tokens(tmp_path, other=["all:*"], caller=["read,admin:/shop/r"])
+    async with serving(tokens, how) as (node, ask_any):
+        for member, limit in (("/shop/q", "/shop/r"), ("/shop/q/other", "/shop/limit")):
+            await services.ask(node.service, "configure", pattern=limit, shared=True)
+            await services.ask(node.service, "configure", pattern=member, uses=limit, rate="1/s")
+        for request, expected in permissions_matrix.OWNS_LIMIT:
+            answer = await ask_any("configure", placed(request, "/shop"))
+            assert placed(expected, "/shop") in answer, request
+            assert ('"code"' in answer) == bool(expected), request
+            assert request["pattern"] != "R" or "/shop/q" not in answer
+        rows = (await services.ask(node.service, "settings")).settings
+        (row,) = (row for row in rows if row.pattern == "/shop/q")
+        assert (row.rate, bool(row.uses)) == ("1/s", False)
+
+
 async def test_policy_agent_cannot_grant_owed() -> None:
     async with http_node.serving() as node:
         agent, waits = Agent(parse_grants(["all:*"])), AuthorizedWaits(node.service)

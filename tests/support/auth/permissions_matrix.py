@@ -376,3 +376,17 @@ WRITES_OWED: Final = (
         {"modify": {"inserts": [{"queue": TOPIC, **_OWED}]}, "claim": {"queues": ["R"]}},
     ),
 )
+
+
+# The requests of a token with ``admin`` on only the shared limit ``R``, which the queue ``Q`` uses. Each has a part of
+# its error, or "" if it succeeds. No response may name a member that the request does not name.
+OWNS_LIMIT: Final = (
+    ({"pattern": "R"}, "is in use"),
+    ({"pattern": "Q"}, "the permission admin on queue Q"),
+    ({"pattern": "Q", "only": ["uses", "rate"]}, "the permission admin on queue Q"),
+    ({"pattern": "Q", "uses": "R"}, "the permission admin on queue Q"),
+    # It uses another limit.
+    ({"pattern": "Q/other", "only": ["uses"]}, "the permission admin on queue Q/other"),
+    ({"pattern": "Q", "only": ["uses"]}, ""),
+    ({"pattern": "R"}, ""),
+)

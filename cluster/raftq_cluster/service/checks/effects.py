@@ -25,6 +25,7 @@ from raftq_cluster.core.permissions import (
     READ,
     Grants,
     allows,
+    covers,
 )
 from raftq_cluster.service.checks.node_docs import NODE_NAMESPACES
 from raftq_cluster.service.checks.paths import patterns_of, permitted
@@ -132,8 +133,23 @@ def _settle_may_need(settle: dialect.Settle, grants: Grants) -> int:
     return 0 if settle.action == dialect.TOUCH or allows(grants, CHANGE, settle.queue) else CHANGE
 
 
-def _settings_needs(change: op.Configure | op.ChangeSettings, _grants: Grants) -> Iterator[Need]:
-    yield ADMIN, change.pattern, False
+def _needs_owner_of_limit(change: op.Configure | op.ChangeSettings, grants: Grants) -> bool:
+    """Return whether a change only removes ``uses``, and is allowed only if the caller administers that limit.
+
+    The state machine checks that, because only it knows which limit the queue uses.
+    """
+    return (
+        isinstance(change, op.ChangeSettings)
+        and set(change.fields) == {"uses"}
+        and not change.settings.uses
+        and not covers(grants, ADMIN, change.pattern)
+        and any(mask & ADMIN for _, mask in grants)
+    )
+
+
+def _settings_needs(change: op.Configure | op.ChangeSettings, grants: Grants) -> Iterator[Need]:
+    if not _needs_owner_of_limit(change, grants):
+        yield ADMIN, change.pattern, False
     # The workers of a queue that uses a limit can use up that limit, and snooze it for all its other queues.
     if change.settings.uses:
         yield ADMIN, change.settings.uses, False
@@ -200,7 +216,7 @@ EFFECTS: Final[dict[int, Effects]] = {
     ),
     op.CHANGE_SETTINGS: Effects(
         needs=_settings_needs,
-        may_need=lambda _change, _: 0,
+        may_need=lambda change, grants: ADMIN if _needs_owner_of_limit(change, grants) else 0,
         stores_data=_never,
         stores_keys=_never,
     ),

@@ -16,9 +16,11 @@ from msgspec.structs import astuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, PAUSED, RESUMED, Event
 from raftq_cluster.core.handlers.guards import ceilings
+from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.handlers.limits import group_rates, pauses, shared_limits
 from raftq_cluster.core.outcomes import Done, Outcome, Plan, QueueStats, Refused, store_full
-from raftq_cluster.core.rules import MORE_SETTINGS
+from raftq_cluster.core.permissions import ADMIN, covers
+from raftq_cluster.core.rules import MORE_SETTINGS, OWNER_REMOVES_MEMBER
 from raftq_cluster.core.state import State
 from raftq_cluster.core.structs import Frozen
 from raftq_cluster.core.tables.claim_order.plans import MAX_PREFIX_PLANS
@@ -87,6 +89,8 @@ def change(state: State, operation: op.ChangeSettings) -> Outcome:
 
     If the change unpauses queues, it also ends their snoozes (temporary pauses that a job has asked for).
     """
+    if not _is_permitted(state, operation):
+        return forbidden(ADMIN, operation.pattern)
     fields = operation.fields
     updates = {name: getattr(operation.settings, name) for name in fields}
     row = state.settings.get(operation.pattern)._replace(**updates)
@@ -98,6 +102,18 @@ def change(state: State, operation: op.ChangeSettings) -> Outcome:
     if isinstance(outcome, Done) and "paused" in fields and not row.paused:
         pauses.end_queue_snoozes(state, row.pattern)
     return outcome
+
+
+def _is_permitted(state: State, operation: op.ChangeSettings) -> bool:
+    """Return whether the caller may make a change that the service could not decide.
+
+    Only the removal of ``uses`` comes with grants. It needs ``admin`` on the limit that the queue uses.
+    """
+    grants = op.header_of(operation).grants
+    if grants is None or state.rules < OWNER_REMOVES_MEMBER.log_format:
+        return True
+    limit = state.settings.get(operation.pattern).uses
+    return limit is not None and covers(grants, ADMIN, limit)
 
 
 def configure_group(state: State, operation: op.ConfigureGroup) -> Outcome:
