@@ -89,6 +89,7 @@ COUNTS_MEMBERS: Final = Feature(3, "A shared limit does not name its queues in e
 OWNER_REMOVES_MEMBER: Final = Feature(
     3, "The admin of a shared limit can remove a queue from it.", ("ChangeSettings.grants",)
 )
+CLAIMS_FREE_DOCS: Final = Feature(3, "A claim of docs can have if_free.", ("ClaimFreeDocs",))
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -110,4 +111,5 @@ FEATURES: Final[Sequence[Feature]] = (
     SQL_REPLACES_OWN,
     COUNTS_MEMBERS,
     OWNER_REMOVES_MEMBER,
+    CLAIMS_FREE_DOCS,
 )

@@ -95,3 +95,19 @@ async def test_docs_rejects_invalid_query(query: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", f"/v1/docs{query}")
     assert (answer.status, answer.code) == (400, "invalid")
+
+
+async def test_claim_docs_with_if_free_is_refused_for_the_holder() -> None:
+    async with serving() as node, node.peer() as peer:
+
+        async def claim(**if_free: bool) -> int:
+            sets = [
+                {"namespace": "/ns", "key": key, "if_free": flag} for key, flag in if_free.items()
+            ]
+            return (await peer.ask("POST", "/v1/docs/claim", document={"sets": sets})).status
+
+        assert await claim(a=True) == 200
+        assert await claim(b=True, a=True) == 409
+        assert await claim(b=True, a=False) == 200
+        node.pass_time(30_000)
+        assert await claim(a=True) == 200
