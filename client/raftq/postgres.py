@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET, Raw
 
 from raftq.errors import InvalidRequest
+from raftq.model.tasks import Insert
 from raftq.model.values import encode_json, encode_value, epoch_ms
 from raftq.wire.documents import OptionsFrom, TaskKind
 from raftq.wire.durations import Duration, duration_ms
@@ -112,32 +113,44 @@ def insert(  # noqa: PLR0913 - the fields of a task
         TooLarge: the value is too large.
         TypeError: ``conn`` is something else, such as a pool, an engine or a cursor.
     """
+    task = Insert(
+        queue, value, id=id, at=at, delay=delay, priority=priority, attempt=attempt, group=group, expires=expires,
+        keep=keep, headers=headers, key=key, kind=kind, job_header=job_header, options_from=options_from,
+    )  # fmt: skip
+    return _execute(conn, _call_of(task, wake=wake, schema=schema, max_value_bytes=max_value_bytes))
+
+
+def insert_job(conn: Any, job: Insert) -> Any:
+    """Like :func:`insert`, but the result is the id of the transaction, as text."""
+    call = _call_of(job, wake=False, schema="", max_value_bytes=MAX_VALUE_BYTES)
+    return _execute(conn, call._replace(returns_xid=True))
+
+
+def _call_of(task: Insert, *, wake: bool, schema: str, max_value_bytes: int) -> "_FunctionCall":
     schema = schema or os.environ.get("RAFTQ_POSTGRES_SCHEMA") or _SCHEMA
-    _check_names(schema, queue=queue, id=id, group=group)
-    value_json, value_bytes = encode_value(value, max_value_bytes)
+    _check_names(schema, queue=task.queue, id=task.id, group=task.group)
+    value_json, value_bytes = encode_value(task.value, max_value_bytes)
     arguments = {
-        "queue": queue,
+        "queue": task.queue,
         "value": value_bytes if value_json is UNSET else _json_text(value_json),
-        "id": id,
-        "at": None if at is None else epoch_ms(at),
-        "delay_ms": duration_ms(delay),
-        "priority": priority,
-        "attempt": attempt,
+        "id": task.id,
+        "at": None if task.at is None else epoch_ms(task.at),
+        "delay_ms": duration_ms(task.delay or 0),
+        "priority": task.priority,
+        "attempt": task.attempt,
         "wake": wake,
-        "task_group": group,
-        "expires_ms": None if expires is None else duration_ms(expires),
-        "keep_ms": None if keep is None else duration_ms(keep),
-        "headers": json.dumps(dict(headers)) if headers else None,
-        "task_key": key,
-        "kind": kind,
-        "job_header": _json_text(encode_json(dict(job_header))) if job_header else None,
-        "options_from": options_from,
+        "task_group": task.group,
+        "expires_ms": None if task.expires is None else duration_ms(task.expires),
+        "keep_ms": None if task.keep is None else duration_ms(task.keep),
+        "headers": json.dumps(dict(task.headers)) if task.headers else None,
+        "task_key": task.key,
+        "kind": task.kind,
+        "job_header": _json_text(encode_json(dict(task.job_header))) if task.job_header else None,
+        "options_from": task.options_from,
     }
     if value_bytes is not UNSET:
-        call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
-    else:
-        call = _FunctionCall(f"{schema}.insert", arguments, value_type="json")
-    return _execute(conn, call)
+        return _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
+    return _FunctionCall(f"{schema}.insert", arguments, value_type="json")
 
 
 def _check_names(schema: str, **names: object) -> None:
@@ -181,6 +194,7 @@ class _FunctionCall(NamedTuple):
     function: str
     arguments: dict[str, Any]
     value_type: str
+    returns_xid: bool = False  # instead of the task's id
 
     def numbered_placeholders(self) -> dict[str, str]:
         """Return PostgreSQL's own placeholder for each argument, such as ``$1``."""
@@ -189,7 +203,10 @@ class _FunctionCall(NamedTuple):
     def sql(self, placeholders: dict[str, str]) -> str:
         """Return the SELECT statement, given the driver's placeholder for each argument."""
         named = [f"{name} => {placeholder}" for name, placeholder in placeholders.items()]
-        return f"SELECT {self.function}({', '.join(named)})"
+        call = f"{self.function}({', '.join(named)})"
+        if self.returns_xid:
+            return f"SELECT CAST(pg_current_xact_id() AS text) FROM {call}"  # noqa: S608 - a validated name
+        return f"SELECT {call}"
 
 
 def _is_from_package(conn: Any, package: str) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.errors import DependencyError, InvalidRequest
-from raftq.jobs import job_state
+from raftq.jobs import job_state, transactions
 from raftq.jobs.handles import Job, JobRef, ref_of
 from raftq.jobs.job_state import JOB
 from raftq.model.tasks import Insert, Receipt, Task
@@ -92,7 +92,13 @@ def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
-    """Look up the id of each dependency that the caller has identified only by its key."""
+    """Look up the id of each dependency that the caller has identified only by its key.
+
+    Raises:
+        MisuseError: a dependency was enqueued in a transaction that has not committed.
+    """
+    if unconfirmed := transactions.unconfirmed_dependencies(jobs):
+        transactions.confirm_commits(await transactions.read_states(client, unconfirmed))
     for job in jobs:
         for dependency in ref_of(job).dependencies.values():
             await dependency.look_up(client, is_latest=True)

@@ -18,11 +18,12 @@ from msgspec import UNSET
 
 from raftq.client.async_client import AsyncClient, calls_of
 from raftq.errors import InvalidRequest, TooLarge
-from raftq.jobs import job_state, results
+from raftq.jobs import job_state, results, transactions
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.definition import spec_of
 from raftq.jobs.dependencies import Results, is_job, referred_job
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.handles import JobRef
 from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
@@ -35,6 +36,7 @@ from raftq.wire.job_header import InvalidHeader, decode_header
 from raftq.wire.journal.entries import MAX_PAYLOAD_BYTES
 from raftq.worker.calls.handlers import Context, channel_of
 from raftq.worker.exceptions import Reject
+from raftq.worker.outages import through_outages
 from raftq.worker.outcomes.completions import Completion, done_with
 
 _log = logging.getLogger("raftq.worker")
@@ -190,6 +192,22 @@ class Run:
             check_size(self._result_bytes, min(limits.value_bytes, calls.max_value_bytes))
         except TooLarge as error:
             raise Reject(f"the function has run, but its result is too large: {error}") from error
+
+    def unconfirmed_dependencies(self) -> list[JobRef]:
+        """Return the jobs with ``connection=`` that follow-ups wait for, unless they are known to have committed."""
+        return (
+            transactions.unconfirmed_dependencies(self.state().follow_ups())
+            if self._created
+            else []
+        )
+
+    async def check_dependencies(self, client: AsyncClient) -> None:
+        """Raise ``MisuseError`` if a follow-up waits for a job whose transaction has not committed.
+
+        The handler calls this after the middlewares, because one of them may commit that transaction.
+        """
+        read = partial(transactions.read_states, client, self.unconfirmed_dependencies())
+        transactions.confirm_commits(await through_outages(client, read))
 
     def final_commit(self) -> Modification | Completion | None:
         """Return the commit of a successful run. None tells the worker just to delete the task.

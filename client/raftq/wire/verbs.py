@@ -520,6 +520,14 @@ _ALL: Final = (
         "Get the cluster time",
     ),
     VerbSpec(
+        "transaction",
+        "GET",
+        "/v1/transaction",
+        documents.TransactionRequest,
+        documents.TransactionReply,
+        "Check that a transactional enqueue has committed",
+    ),
+    VerbSpec(
         "cluster",
         "GET",
         "/v1/cluster",

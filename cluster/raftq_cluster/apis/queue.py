@@ -196,6 +196,11 @@ async def _time(service: ServiceApi, _document: wire.TimeRequest) -> Result:
     return answer.index, wire.TimeReply(now=answer.value)
 
 
+async def _transaction(service: ServiceApi, document: wire.TransactionRequest) -> Result:
+    state = await service.transaction_state(document.xid)
+    return service.cluster().index, wire.TransactionReply(state=state)
+
+
 # How fields are merged: those in ``_EARLIEST`` take the minimum, and those in ``_TOTALS`` are added up.
 _EARLIEST: Final = ("oldest_ready_at", "claimable_since")
 
@@ -263,4 +268,5 @@ VERBS: Final[tuple[Verb, ...]] = (
     AsyncVerb("logs", _logs, Forward(by_id="id")),
     AsyncVerb("settings", _settings, Forward(merge=_merge_settings, lists_data=True)),
     AsyncVerb("time", _time, LOCAL),
+    AsyncVerb("transaction", _transaction, Forward(by_queue="queue")),
 )

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from itertools import chain
 
+from raftq.wire.documents import TransactionState
 from raftq_cluster.backends.api import BackendError, DigestOf, Sink, WarningsOf, WorkersOf
 from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
@@ -85,6 +86,11 @@ class MemoryBackend(LogBackend):
 
     async def load_values(self, rows: Sequence[ValueRow]) -> list[ValueRow | None]:
         return list(rows)
+
+    async def transaction_state(self, xid: int) -> TransactionState:
+        """Return ``unknown``, because this backend has no database."""
+        del xid
+        return "unknown"
 
     async def verify(self, entry: int) -> Verification:
         """Compute the digest of the current state. No other node takes part, so the result is always ``SAME``."""

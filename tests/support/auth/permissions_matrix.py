@@ -207,6 +207,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "durations": (sees({}), sees({"exact": ["Q"]})),
     "settings": (sees({}, "read|admin"),),
     "time": (Rule({}),),
+    "transaction": (Rule({"queue": "Q", "xid": 1}),),
     "cluster": (Rule({}),),
     "add_member": (requires({"peer": "h:1"}, "admin", "*"),),
     "remove_member": (requires({"id": "n9"}, "admin", "*"),),

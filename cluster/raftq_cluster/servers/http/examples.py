@@ -558,6 +558,7 @@ EXAMPLES: Final[dict[str, Example]] = {
         },
     ),
     "time": Example({}, {"now": _NOW_MS}),
+    "transaction": Example({"queue": "/mail/out", "xid": 731}, {"state": "committed"}),
     "cluster": Example({}, _CLUSTER),
     "add_member": Example({"peer": "127.0.0.1:7688", "voter": True}, _CLUSTER),
     "remove_member": Example({"id": "n3"}, _CLUSTER),
