@@ -17,8 +17,7 @@ from raftq.wire.schedules import Schedule
 from raftq.worker.calls.handlers import refuse_async
 from raftq.worker.exceptions import Reject, RetryError, Snooze
 from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.outcomes.retry_policy import backoff_of
-from raftq.worker.worker import MAX_ATTEMPTS
+from raftq.worker.outcomes.retry_policy import MAX_ATTEMPTS, backoff_of, is_last_attempt
 
 # ``RUN_OPTIONS`` apply only if a raftq worker runs the job. ``_LIMITS`` are stored as settings of the function's queue.
 RUN_OPTIONS: Final = frozenset({"attempts", "backoff", "retry_on", "retry_if", "timeout", "pool"})
@@ -161,7 +160,7 @@ class JobConfig:
 
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
         """Return whether this error makes a job fail permanently. ``attempt`` is the number of earlier failures."""
-        return 0 < self.attempts <= attempt + 1 or not self.is_retryable(error)
+        return is_last_attempt(self.attempts, attempt + 1, error) or not self.is_retryable(error)
 
 
 def refuse_options(names: Iterable[str], target: str, advice: str) -> None:

@@ -28,6 +28,10 @@ class RetryError(Exception):
         self.stop_worker = stop_worker
 
 
+class NoRoomError(RetryError):
+    """A job or step has run, but a full store or queue has refused its outcome."""
+
+
 class Reject(Exception):  # noqa: N818 - control flow, not an error
     """Raise this to move the task or job to the dead-letter queue at once, or to ``queue``.
 

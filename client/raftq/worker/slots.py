@@ -3,10 +3,14 @@
 Each claimed task has a *run* (see ``execution``), which needs one of ``concurrency`` *slots* to start. The runs of a
 batch share one slot. A run may have to wait for a slot, because the worker claims the next task while it is still
 committing the previous result.
+
+A run is *stalled* while its commit waits for room in a full store or queue. Other tasks must make that room, so the run
+lends its slot to them. But it still counts against its own queue, whose further tasks would only stall too.
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Sequence
 
 from raftq.model.tasks import Task
 from raftq.worker.batches import BatchCall
@@ -33,6 +37,7 @@ class Slots:
         self._slots: set[_Slot] = set()
         # The slots that wait to start, because ``concurrency`` others are in use, or a lease needs its renewal first.
         self._not_started: deque[_Slot] = deque()
+        self.stalled: dict[_Slot, str] = {}  # the slots of stalled runs, with their queues
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
         self._shared: SharedState | None = None
 
@@ -80,8 +85,24 @@ class Slots:
             del slot.runs[run]
             if not slot.runs:
                 self._slots.remove(slot)
+                self.stalled.pop(slot, None)
         self._begin_runs()
         self.notify()
+
+    def stall(self, run: TaskRun) -> None:
+        """Lend the slot of a run whose commit waits for room. Release the tasks of its queue that have not started."""
+        queue = self.stalled[self.runs[run]] = run.lease.task.queue
+        for slot in list(self._not_started):
+            if next(iter(slot.runs)).lease.task.queue == queue:
+                self._release(slot)
+        self._begin_runs()
+        self.notify()
+
+    def without_stalled(self, queues: Sequence[str], capacity: int) -> tuple[list[str], int]:
+        """Return the queues and the limit for a claim, so that no queue has more runs than the worker has slots."""
+        counts = Counter(self.stalled.values())
+        allowed = [queue for queue in queues if counts[queue] < capacity]
+        return allowed, capacity - max([counts[queue] for queue in allowed], default=0)
 
     def capacity(self) -> int:
         """Return how many tasks or batches to claim: one for each slot that is free, or whose runs are committing."""
@@ -95,8 +116,12 @@ class Slots:
     def release_unstarted(self) -> None:
         """Release the tasks that wait for a slot, because the worker stops."""
         while self._not_started:
-            for run in list(self._not_started.popleft().runs):
-                run.release_unstarted()
+            self._release(self._not_started[0])
+
+    def _release(self, slot: _Slot) -> None:
+        self._not_started.remove(slot)
+        for run in list(slot.runs):
+            run.release_unstarted()
 
     def abandon(self) -> None:
         """End all runs without a commit."""
@@ -120,7 +145,7 @@ class Slots:
         if self._shared is not None:
             self._shared.set_used_slots(min(len(self._slots), self._concurrency))
         waiting = self._not_started
-        while waiting and len(self._slots) - len(waiting) < self._concurrency:
+        while waiting and len(self._slots) - len(waiting) - len(self.stalled) < self._concurrency:
             if (slot := self._first_startable()) is None:
                 return
             waiting.remove(slot)

@@ -32,7 +32,7 @@ from raftq.wire.journal import entries as wire
 from raftq.worker.calls.attempt_threads import AttemptThreads
 from raftq.worker.calls.handlers import Context
 from raftq.worker.calls.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.exceptions import RetryError, Snooze, only_error
+from raftq.worker.exceptions import NoRoomError, RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.logs.attempt_logs import attempt_log
 from raftq.worker.logs.contexts import running_task
@@ -217,7 +217,7 @@ class Attempt:
         err = environment.context.task.err
         if err.startswith(NO_ROOM) and name_of_attempt(command) in err:
             # This attempt has run in an earlier claim, but a full store refused its result. Count it as failed.
-            self._interrupt(RetryError(f"{NO_ROOM} {command.row.name}", delay=0))
+            self._interrupt(NoRoomError(f"{NO_ROOM} {command.row.name}", delay=0))
         elif timeout_s := self._step.config.timeout_s:
             error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
             self._timer = self._loop.call_later(timeout_s, self._interrupt, error)

@@ -28,6 +28,10 @@ const MAX_ALONE_WAIT_MS = 60_000; // a suspect then runs beside the slow jobs, b
 const MAX_INCOMPATIBLE_MS = 3_600_000; // a deploy is over by then
 const NOT_A_JOB = "was started as a workflow, which only a Python worker can run";
 const UNSTORABLE = "the handler has run, but its outcome cannot be stored";
+const DEFAULT_ATTEMPTS = 20;
+
+/** The handler has run, but a full store has refused its result. */
+class NoRoomError extends RetryError {}
 
 /** What a run needs from its worker. Requests outlast outages, and a reply can also list the tasks of other runs. */
 export interface Services {
@@ -310,7 +314,7 @@ export class Run {
         return;
       } catch (error) {
         if (hasCode(error, "store_full") && "result" in outcome && performance.now() > waitForRoomUntil) {
-          return this.#commit({ error: new RetryError(UNSTORABLE, { cause: error }) });
+          return this.#commit({ error: new NoRoomError(UNSTORABLE, { cause: error }) });
         } else if (hasCode(error, "store_full")) {
           await sleep(Math.min(1_000, leaseMs / 3));
           await this.#renew();
@@ -331,7 +335,9 @@ export class Run {
   }
 
   #isLastAttempt(error: unknown): boolean {
-    const { attempts = 20 } = this.#services.options;
+    const { attempts = DEFAULT_ATTEMPTS } = this.#services.options;
+    // A store can stay full for longer than the default attempts last, and must still finish its work.
+    if (error instanceof NoRoomError && attempts === DEFAULT_ATTEMPTS) return false;
     return error instanceof Reject || (attempts > 0 && (this.#task.attempt ?? 0) + 1 >= attempts);
   }
 

@@ -90,6 +90,11 @@ OWNER_REMOVES_MEMBER: Final = Feature(
     3, "The admin of a shared limit can remove a queue from it.", ("ChangeSettings.grants",)
 )
 CLAIMS_FREE_DOCS: Final = Feature(3, "A claim of docs can have if_free.", ("ClaimFreeDocs",))
+FULL_STORE_DRAINS: Final = Feature(
+    3,
+    "A full store always finishes the work that it has accepted.",
+    ("OptionalFields.leads", "OptionalFields.pruned"),
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -112,4 +117,5 @@ FEATURES: Final[Sequence[Feature]] = (
     COUNTS_MEMBERS,
     OWNER_REMOVES_MEMBER,
     CLAIMS_FREE_DOCS,
+    FULL_STORE_DRAINS,
 )

@@ -142,6 +142,7 @@ COMPUTED = {
     "forks.py": ["raftq fork X --step X"],
     "get.py": ["raftq get X --task-key X"],
     "jobs.py": [f"raftq jobs X {FILTERS} --state X --text X"],
+    "queue_settings.py": ["raftq queues set X --rate 1/s --max-running 1"],
     "rm.py": [f"raftq cancel X {FILTERS} --state X"],
     "task_problems.py": [f"raftq {it} X --err X --error X --all" for it in ("requeue", "fork")],
     "topics.py": ["raftq history X --text X"],

@@ -4,6 +4,9 @@ import pytest
 from tests.support.client.workers import serving
 
 import raftq
+from raftq.worker.outcomes import commits
+from raftq.worker.outcomes.retry_policy import MAX_ATTEMPTS
+from raftq.workflows import journal
 from raftq_cluster.service.limits import Limits
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow, pytest.mark.real_time]
@@ -68,3 +71,55 @@ async def test_full_store_drains_although_refused_results_fill_all_slots(
     async with serving(app.worker(client=client, concurrency=2)):
         await clock.advance(120_000)
     assert [(await job.astatus()).state for job in refused] == ["finished"] * 2
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+async def test_lack_of_room_never_uses_up_the_default_attempts(
+    app, queue, client, clock, monkeypatch, is_step
+):
+    runs = []
+
+    async def render() -> str:
+        runs.append(1)
+        return "x" * 200_000
+
+    async def report(flow) -> str:
+        return await flow.options(backoff=0).step(render)
+
+    function = app.workflow(report) if is_step else app.job(keep="1h", backoff=0)(render)
+    service = queue._node._service
+    monkeypatch.setattr(service, "limits", Limits(max_stored_bytes=50_000))
+    monkeypatch.setattr(commits, "FULL_QUEUE_LEASE_FRACTION", 0.001)
+    monkeypatch.setattr(journal, "FULL_STORE_WAIT_S", 0)
+    monkeypatch.setattr(journal, "FULL_STORE_PAUSE", "1s")
+    handle = await function.aenqueue()
+    async with serving(app.worker(client=client)):
+        while len(runs) <= MAX_ATTEMPTS and (await handle.astatus()).state != "failed":
+            await clock.advance(1_000)
+        service.limits = Limits()
+        await clock.advance(5_000)
+    assert (await handle.astatus()).state == "finished"
+
+
+async def test_commit_that_waits_for_room_lends_its_slot_to_the_queue_that_makes_room(
+    app, client, clock
+):
+    runs = []
+
+    @app.job
+    async def ship() -> None: ...
+
+    @app.job
+    async def charge(order: int) -> None:
+        runs.append(order)
+        raftq.current_job().then(ship)
+
+    await client.configure(ship.queue, max_tasks=1)
+    await ship.options(delay="2s").aenqueue()
+    for order in range(5):
+        await charge.aenqueue(order)
+    async with serving(worker := app.worker(client=client, concurrency=1)):
+        await clock.advance(30_000)
+        worker.stop_now()
+        await clock.advance(30_000)  # for a commit that still waits
+    assert (runs, await client.queues()) == ([0, 1, 2, 3, 4], [])

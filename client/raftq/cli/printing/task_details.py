@@ -13,6 +13,7 @@ from raftq.jobs.job_state import PROGRESS
 from raftq.model.tasks import has_lease
 from raftq.wire.durations import format_duration
 from raftq.wire.job_header import raw_result
+from raftq.wire.jobs import PRUNED
 from raftq.wire.names import is_done_queue, work_queue_of
 from raftq.wire.sizes import LARGE_BYTES
 
@@ -71,6 +72,8 @@ def _ended_job_fields(task: "Task") -> Iterator[tuple[str, str]]:
     yield "state", f"{task.state}, kept until {local_clock(task.at)}"
     if task.cancelled:
         yield "reason", task.cancelled
+    if task.pruned:
+        yield "pruned", PRUNED
     if result := raw_result(task.result_json or b"").value:
         yield "result", _format_value(result)
 

@@ -268,6 +268,9 @@ class Committer:
         while isinstance(error, OutcomeUnknown) or (
             (key or not is_merged) and _is_retryable(error)
         ):
+            is_full = isinstance(error, Overloaded) and error.code == "store_full"
+            if is_full and not key and self._clock.monotonic() >= full_queue_deadline_s:
+                break
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key
             self._stats.commit_retries += 1
@@ -279,9 +282,6 @@ class Committer:
                 _report(commits, None)
                 return
             error = failure
-            is_full = isinstance(error, Overloaded) and error.code == "store_full"
-            if is_full and not key and self._clock.monotonic() >= full_queue_deadline_s:
-                break
         if is_merged:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
         elif isinstance(error, TooLarge) and (smaller := _smaller(modification)):

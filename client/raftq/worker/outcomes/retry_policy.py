@@ -21,10 +21,20 @@ from raftq.wire.durations import Duration, duration_s
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq.wire.names import dead_letter_queue as default_dead_letter_queue
 from raftq.worker.calls.handlers import refuse_async
-from raftq.worker.exceptions import CannotContinue, Reject, RetryError, Snooze, errors_in
+from raftq.worker.exceptions import (
+    CannotContinue,
+    NoRoomError,
+    Reject,
+    RetryError,
+    Snooze,
+    errors_in,
+)
 from raftq.worker.outcomes.completions import DONE, Completion, with_lists
 from raftq.worker.outcomes.error_text import format_error, truncate
 
+MAX_ATTEMPTS: Final = (
+    20  # the default; with the default backoff, a task is retried for about six hours
+)
 RETRY_S: Final = 1  # the default ``backoff``
 _MAX_DOUBLED_S: Final = 3_600
 _MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses longer delays
@@ -33,6 +43,16 @@ _MAX_DELAY_S: Final = 10 * 365 * 86_400  # a node refuses longer delays
 _LISTED_JITTER: Final = 0.1
 
 _log = logging.getLogger("raftq.worker")
+
+
+def is_last_attempt(attempts: int, attempt: int, error: BaseException | None) -> bool:
+    """Return whether ``error``, as failure number ``attempt``, uses up the limit ``attempts``.
+
+    A store can stay full for longer than the default attempts last, and must still finish its work. So a lack of room
+    ends only a task whose limit the user has chosen.
+    """
+    is_exempt = attempts == MAX_ATTEMPTS and isinstance(error, NoRoomError)
+    return 0 < attempts <= attempt and not is_exempt
 
 
 def _keep_header(_task: Task) -> None:
@@ -129,8 +149,7 @@ class RetryPolicy:
             )
         delay_ms = error.delay_ms if isinstance(error, RetryError) else None
         stop_worker = isinstance(error, RetryError) and error.stop_worker
-        is_last_attempt = 0 < self.attempts <= attempt
-        if is_last_attempt:
+        if is_last_attempt(self.attempts, attempt, error):
             queue = self._dead_letter_queue_for(task)
             return self.move(
                 task, queue, err, stop_worker=stop_worker, attempt=attempt, error=error

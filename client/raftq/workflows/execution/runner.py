@@ -767,6 +767,7 @@ class Runner:
             writer.watch = self._poll_faster
             output = writer.output(step)
             channel_of(self._context).steps = self
+            self._journal.has_run_steps = True
             self._attempts[number] = Attempt(
                 self._environment, command, output, partial(self._end_attempt, output)
             )

@@ -128,14 +128,20 @@ async def _source_and_insert(
     _, listing = await call(client, "tasks", wire.TasksRequest(id=[id_]))
     task: wire.Task | None = next(iter(listing.tasks), None)
     # A kept task is preferred to its own record, because it has its key and its whole arguments.
-    if task and is_done_queue(task.queue) and (selected is None or selected.ended == task.modified):
+    if (
+        task
+        and is_done_queue(task.queue)
+        and not task.pruned
+        and (selected is None or selected.ended == task.modified)
+    ):
         return task, await compute(client, len(task.job_header or b""), lambda: _like_task(task))
     if selected is not None:
         return selected, _like_record(selected)
     for record in (await call(client, "search_history", SearchRequest(id=id_, limit=1)))[1].records:
         return record, _like_record(record)
     if task is not None:
-        raise _cannot_run(id_, f"it is {task.state}, and the history has no record of it")
+        why = api.PRUNED if task.pruned else f"it is {task.state}"
+        raise _cannot_run(id_, f"{why}, and the history has no record of it")
     raise Refusal("task_not_found", f"there is no task {id_}, and no record of it in the history")
 
 

@@ -15,6 +15,7 @@ from raftq.wire import documents as wire
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import Record
 from raftq.wire.job_header import ARGUMENT_FIELDS, RawHeader, raw_header, raw_result
+from raftq.wire.jobs import PRUNED
 from raftq.wire.journal import forks, signals
 from raftq.wire.journal.entries import (
     FORK_OF,
@@ -128,6 +129,13 @@ def fork_refusal(task: wire.Task) -> str:
         # Do not fork yet, because the worker that now holds the workflow may have code that can continue it.
         if task.state == "running":
             return f"a worker holds the workflow {task.id}: try again"
+    return _why_nothing_to_copy(task)
+
+
+def _why_nothing_to_copy(task: wire.Task) -> str:
+    if task.pruned:
+        rerun = command_line("raftq rerun", task.id)
+        return f"{task.id} cannot be forked: {PRUNED}. To run it from the start: {rerun}"
     if task.after_needs:
         # The workflow ended while it was still waiting for its dependencies. Refuse the fork, because it would not
         # inherit these dependencies, and would start without them.
@@ -359,7 +367,7 @@ def requeue_refusal(task: wire.Task) -> str:
     if task.parent:
         ended = forks.fork_advice(task.id, "it is a child that has ended", task.parent)
         return failed_child_refusal(task.id, task.parent) if task.state == "failed" else ended
-    if task.after_needs:
+    if task.after_needs or task.pruned:
         return fork_refusal(task)
     if not task.cancelled:
         return forks.fork_advice(task.id, "it has finished") + " --step NUMBER"
@@ -393,6 +401,7 @@ def workflow_document(task: wire.Task, waits: Waits | None, now_ms: int) -> Work
         successor=successor_of(task),
         requeue_refusal=requeue_refusal(task),
         waits=waits if task.claims and not is_outdated else None,
+        truncated=task.pruned is True,
     )
 
 

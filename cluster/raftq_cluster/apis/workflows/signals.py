@@ -50,6 +50,7 @@ _POLL_MS: Final = 20_000
 _READING_BYTES: Final = 4_000
 _SIGNAL_BYTES: Final = 100
 _DELETED: Final = "the workflow was deleted"
+_PRUNED: Final = "the workflow has finished in a full store, which has dropped its journal"
 _UNREADABLE: Final = "the workflow's journal cannot be read"
 _FORGOTTEN: Final = "the workflow has restarted, and no longer remembers the signal"
 _OTHER_VALUE: Final = "an earlier signal with this name and id had another value"
@@ -156,6 +157,8 @@ class _Sender:
         """Return the signal's delivery state, given the workflow's whole journal and its inbox."""
         if fork_of(task) is not None and not self.posted.accepted:
             return _Delivery("unknown", _INCOMPLETE)
+        if task.pruned:
+            return _Delivery("unknown", _PRUNED)
         first = self._first_copy_in(task, log, inbox, can_requeue=can_requeue)
         is_other = log.digests.get(self._identity, "") not in ("", self._digest)
         if first.state == "dropped":

@@ -31,7 +31,7 @@ def add_timeline(workflow: WorkflowReport, logs: Logs, now_ms: int, whole_step: 
     log = signals.SignalLog(logs.entries)
     inbox = logs.inbox
     workflow.cancelled_by = timeline.cancelled_by
-    workflow.truncated = inbox is None or not timeline.has_all_waits
+    workflow.truncated |= inbox is None or not timeline.has_all_waits
     if inbox is not None:
         for record in inbox.records:
             if record.type == "signal":

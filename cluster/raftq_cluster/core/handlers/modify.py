@@ -20,7 +20,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.handlers import cancellation, doc_modification, live_workflows, modify_parts
 from raftq_cluster.core.handlers.dialects import dialect_parts
-from raftq_cluster.core.handlers.guards import authorization, ceilings, schedules
+from raftq_cluster.core.handlers.guards import authorization, ceilings, draining, schedules
 from raftq_cluster.core.handlers.jobs import completions, job_links, replacements, task_keys
 from raftq_cluster.core.handlers.limits import pauses, queue_limits
 from raftq_cluster.core.handlers.used_features import Uses, uses_of
@@ -49,7 +49,9 @@ def preview(state: State, operation: op.Modify) -> Outcome:
 class Transaction:
     """One modification on its way through the steps. Call ``check``, and if it passes, ``commit`` or ``preview``."""
 
-    __slots__ = ("cancelled", "hidden", "keys", "operation", "recipients", "requested", "state", "uses")  # fmt: skip
+    __slots__ = (
+        "admission", "cancelled", "hidden", "keys", "operation", "recipients", "requested", "state", "uses",
+    )  # fmt: skip
 
     def __init__(self, state: State, requested: op.Modify, uses: Uses) -> None:
         """Translate the parts whose effect depends on the state into plain parts. This changes nothing."""
@@ -69,6 +71,7 @@ class Transaction:
         # ``check`` finds the ids of the hidden tasks, and the workflow that receives each signal.
         self.hidden: AbstractSet[str] = _NOTHING_HIDDEN
         self.recipients: Sequence[inbox.Recipient] = ()
+        self.admission: draining.Admission | None = None  # set if the store is nearly full
 
     # --- check -----------------------------------------------------------------------------------
 
@@ -153,8 +156,11 @@ class Transaction:
             net_effect = task_keys.net_effect(state, operation, self.keys)
             if refused := queue_limits.max_tasks_refusal(state, net_effect):
                 return refused
-        if operation.header and operation.header.ceilings:
-            return ceilings.refusal(state, operation, self.keys.duplicates)
+        if operation.header and operation.header.ceilings and ceilings.has_limits(operation.header):
+            self.admission = draining.admission(
+                state, self.requested, operation, self.keys.duplicates
+            )
+            return self.admission.refusal
         return None
 
     # --- commit ----------------------------------------------------------------------------------
@@ -179,6 +185,8 @@ class Transaction:
             outcome = outcome._replace(posted=inbox.deliver(state, operation, self.recipients))
         if uses.completions:
             completions.free_keys(state, self.requested, outcome)
+        if self.admission:
+            draining.commit(state, self.admission, outcome)
         if deleted_jobs:
             outcome = completions.with_deleted(self.requested, outcome, deleted_jobs)
         return job_links.without_hidden(outcome, self.hidden, state.now_ms) if self.hidden else outcome  # fmt: skip

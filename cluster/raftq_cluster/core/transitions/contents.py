@@ -2,7 +2,13 @@
 
 from typing import Any
 
-from raftq_cluster.core.field_types import optional_bytes, side_values_of, with_fields
+from raftq_cluster.core.field_types import (
+    LEADS,
+    leads_of,
+    optional_bytes,
+    side_values_of,
+    with_fields,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.store.overhead import REFERENCE_BYTES, WORK_BYTES, shared_bytes
@@ -16,6 +22,14 @@ def set_fields(state: State, task: Task, **fields: Any) -> None:
     state.save(task)
     uncount_contents(state, task)
     task.shared = with_optional(task.shared, with_fields(task.shared.optional, **fields))
+    count_contents(state, task)
+
+
+def set_value(state: State, task: Task, value: bytes) -> None:
+    """Replace a task's value with a small one. Its version stays the same."""
+    state.save(task)
+    uncount_contents(state, task)
+    task.value = value
     count_contents(state, task)
 
 
@@ -53,8 +67,10 @@ def set_modified(state: State, task: Task) -> None:
 def count_contents(state: State, task: Task) -> None:
     """Add the size of a task's value, headers and error to the size totals, and add the task to its indexes."""
     _count_sizes(state, task, 1)
-    if task.shared.optional:
+    if optional := task.shared.optional:
         state.task_keys.add(task)
+        if len(optional) > LEADS and (leads := leads_of(optional)) and task.queue.role == "work":
+            state.leading_runs.setdefault(leads, {})[task.id] = task
     if task.shared.err or task.shared.origin:
         add_failure(state, task)
 
@@ -62,8 +78,12 @@ def count_contents(state: State, task: Task) -> None:
 def uncount_contents(state: State, task: Task) -> None:
     """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
     _count_sizes(state, task, -1)
-    if task.shared.optional:
+    if optional := task.shared.optional:
         state.task_keys.remove(task)
+        if len(optional) > LEADS and (run := state.leading_runs.get(leads_of(optional))):
+            run.pop(task.id, None)
+            if not run:
+                del state.leading_runs[leads_of(optional)]
     if task.shared.origin:
         state.failures.remove(task)
     elif task.shared.err and not task.has_ended():

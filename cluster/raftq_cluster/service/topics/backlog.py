@@ -5,7 +5,7 @@ subscriber alone. It asks a dry run first, so a full subscriber adds nothing to 
 Lanes are only an index in memory: a scan of the topic rebuilds them, and an id that does not belong is skipped.
 
 Copies are new work, and stop at a storage limit. But the store may be full of messages, which only their copies can
-free. So a subscriber with nothing to do gets one copy from the headroom.
+free. So a subscriber that has begun all its tasks gets one copy from the headroom.
 """
 
 import asyncio
@@ -209,16 +209,16 @@ class Backlog:
         checks = self._store.service.copy_checks
         if await checks.refusal(modify):
             modify = modify._replace(header=None)  # now it may use the headroom
-            if len(modify.inserts) != 1 or await self._has_work(modify.inserts[0].queue):
+            if len(modify.inserts) != 1 or await self._has_backlog(modify.inserts[0].queue):
                 return False
             if await checks.refusal(modify):
                 return False
         (outcome,) = await self._store.write([modify])
         return isinstance(outcome, Modified)
 
-    async def _has_work(self, queue: str) -> bool:
+    async def _has_backlog(self, queue: str) -> bool:
         found = await self._store.read(Queues((), (queue,), 1))
-        return any(stats.tasks > stats.suspended for stats in found)
+        return any(stats.tasks > stats.claimed + stats.suspended for stats in found)
 
 
 def _lanes_for(owed: Sequence[str], subscribers: Subscribers) -> list[str]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import leads_of
 from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.queries import DueQueues
 from raftq_cluster.core.request_header import AS_NEW_WORK
@@ -97,26 +98,28 @@ class Relay(Consumer):
         self, topic: str, waiting: deque[Message], subscribers: Subscribers
     ) -> None:
         """Give the first messages their try. Take only as many as fit into a log entry of a moderate size."""
-        to = set(subscribers.by_queue).difference(subscribers.barred, self.lanes.behind(topic))
+        allowed = set(subscribers.by_queue).difference(subscribers.barred)
+        with_room = allowed.difference(self.lanes.behind(topic))
         park_ms, new_id = self._store.park_ms(), self._service.new_id
         tried, modifies, failed = [], [], []
         size_bytes = 0
         while waiting and size_bytes < MAX_STEP_BYTES:
             message = waiting.popleft()
+            # A full store has room for the copies of its leading run (``guards/draining``), and waits for them.
+            to = allowed if leads_of(message.row.optional) else with_room
             count = len(to.intersection(message.owed))
             copies_bytes = count * copy_bytes(message.row)
             if (message.owed and not count) or (count > 1 and copies_bytes > MAX_STEP_BYTES):
                 failed.append(message)
                 continue
             copies, change = message.step(to, new_id, park_ms)
-            tried.append(message)
+            tried.append((message, [queue for queue in message.owed if queue not in to]))
             modifies.append(op.Modify(AS_NEW_WORK, CLAIMANT, copies, [change]))
             size_bytes += copies_bytes
-        for message, outcome in zip(tried, await self._store.write(modifies), strict=True):
+        for (message, rest), outcome in zip(tried, await self._store.write(modifies), strict=True):
             if not isinstance(outcome, Modified):
                 failed.append(message)
-            elif not to.issuperset(message.owed):
-                rest = [queue for queue in message.owed if queue not in to]
+            elif rest:
                 self.lanes.add(message.row, rest, subscribers)
         if failed:
             await self._park(failed, subscribers)

@@ -314,11 +314,10 @@ def backlog(app, jobs, backend, log, no_wait):
 
 
 @pytest.mark.slow
-def test_backlog_of_workflows_that_fills_the_store_finishes(
-    app, jobs, backend, backlog, log, caplog
-):
+def test_backlog_of_workflows_that_fills_the_store_finishes(app, jobs, backend, backlog, log):
+    jobs.advance("10s")
+    assert backend.load().memory_bytes > jobs.queue._node._service.limits.max_stored_bytes
     jobs.advance("20m")
-    assert "repeats what it could not store" in caplog.text
     assert (backend.load().tasks, log) == (1, [])
 
 

@@ -18,13 +18,11 @@ A limit is compared with the size after the operation. There are two exceptions:
 
 - While the store is below ``full_at``, new work may take the store past that limit, by up to an eighth of the headroom.
   This lets the store actually become full.
-- Running workflows could deadlock: their journals could use up the headroom before any workflow ends. To prevent that,
-  a workflow may use extra headroom: twice the size of its own logs, but never more than the level ``END`` allows. The
-  workflow that has appended last can then keep appending, until it finishes and frees its space. A modification for
-  several workflows gets no such allowance, because it could leave all of them unable to continue.
+- Before log format 3, a workflow may use extra headroom: twice the size of its own logs, but never more than the level
+  ``END`` allows. The workflow that has appended last can then keep appending, until it finishes. A modification for
+  several workflows gets no such allowance. In later formats, ``draining`` prevents deadlocks instead.
 """
 
-from collections.abc import Container
 from typing import Any, Final, TypeGuard
 
 from raftq.wire.names import prefix_of
@@ -35,7 +33,7 @@ from raftq_cluster.core.handlers.guards.growth import (
     NEW,
     Growth,
     PrefixGrowth,
-    growth_of,
+    least_new_work,
 )
 from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
 from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, StoreLimit
@@ -49,7 +47,20 @@ _OF_PREFIX: Final = " the prefix /"
 _MOVED: Final = Refused("unavailable", "a task has just moved to another prefix: retry")
 
 
-def refusal(state: State, operation: Any, duplicates: Container[int] = ()) -> Refused | None:
+def has_limits(header: op.RequestHeader | None) -> bool:
+    """Return whether an operation's header has limits on stored data, and not only on idempotency keys."""
+    ceilings = header and header.ceilings
+    return bool(ceilings and (ceilings.limits or ceilings.caps or ceilings.prefixes is not None))
+
+
+def is_full(state: State, header: op.RequestHeader, name: str, tasks: int = 0) -> bool:
+    """Return whether the limits in a header leave no room for new data, and this many tasks, in the queue ``name``."""
+    growth = least_new_work(state, name, tasks)
+    refused = exceeded(growth, header.ceilings or Ceilings(), is_operator=header.is_operator)
+    return refused is not None and refused.code == STORE_FULL
+
+
+def refusal(state: State, operation: Any, growth: Growth) -> Refused | None:
     """Return a refusal if a ``Modify`` or ``ClaimDocs`` exceeds a storage limit. Call this after all other checks.
 
     If a new task of a group is refused, the group's later tasks in the same log entry are refused too. This keeps the
@@ -58,9 +69,6 @@ def refusal(state: State, operation: Any, duplicates: Container[int] = ()) -> Re
     """
     header = op.header_of(operation)
     ceilings = header.ceilings or Ceilings()
-    if not (ceilings.limits or ceilings.caps or ceilings.prefixes is not None):
-        return None
-    growth = growth_of(state, operation, duplicates)
     refused = exceeded(growth, ceilings, is_operator=header.is_operator)
     if growth.level == NEW and (refused is not None or state.refused_groups):
         groups = [(insert.queue, insert.group) for insert in operation.inserts if insert.group]

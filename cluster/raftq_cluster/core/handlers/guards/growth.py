@@ -7,10 +7,10 @@ the same on all nodes, wherever a node keeps the data.
 
 Work in progress must be able to finish even in a full store. So each storage limit has *headroom*: extra space above
 the limit, which is meant for that work. An operation's *level* says how many eighths of the headroom it may use. For
-example, a workflow's first journal entry may use two eighths, and its last entry six.
+example, a workflow's first journal entry may use two eighths, and later ones four. ``draining`` adjusts these levels.
 """
 
-from collections.abc import Container
+from collections.abc import Collection, Container
 from typing import Any, Final
 
 from raftq.wire.names import prefix_of
@@ -49,7 +49,7 @@ BEGIN: Final = 2
 # The level for work in progress: journal entries between the first and the last, stream output, changed values, docs,
 # and tasks that a worker inserts when it commits.
 CONTINUE: Final = 4
-# The level for a workflow's last journal entry, and for the result of a child task.
+# The level of the leading run (``draining``). Before log format 3, that of last entries and children's results.
 END: Final = 6
 # The level for the journal entries of a cancelled workflow.
 UNDO: Final = 7
@@ -94,10 +94,12 @@ class Growth:
         self.store_bytes = store_bytes
 
 
-def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> Growth:
+def growth_of(
+    state: State, operation: Any, duplicates: Container[int] = (), pruned: Collection[str] = ()
+) -> Growth:
     """Return how much a ``Modify`` or ``ClaimDocs`` would add to the store.
 
-    The inserts at the positions in ``duplicates`` are not counted.
+    The inserts at the positions in ``duplicates`` are not counted. The tasks in ``pruned`` lose their values and logs.
 
     This also works for an operation that will be refused.
 
@@ -125,10 +127,21 @@ def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> 
         tally.add_delete(
             delete.id, delete.options_or_default.result, is_removed=delete.id in removed
         )
+    for id_ in pruned:
+        if id_ not in removed:
+            tally.add_pruning(id_)
     if modify.more:
-        tally.add_logs(modify, removed)
+        tally.add_logs(modify, removed, pruned)
         tally.add_docs(op.docs_of(modify))
     tally.growth.level, tally.growth.journal_bytes = _level_of(state, modify)
+    return tally.growth
+
+
+def least_new_work(state: State, name: str, tasks: int) -> Growth:
+    """Return the growth of new work that adds one byte, and this many tasks, to the queue ``name``."""
+    tally = _Tally(state)
+    tally.add(name, tasks, 1)
+    tally.growth.level = NEW
     return tally.growth
 
 
@@ -264,6 +277,12 @@ class _Tally:
             self.add(task.queue.name, -count, -count * self._size_bytes(task))
             self._add_result(task, result, is_error=False)
 
+    def add_pruning(self, id_: str) -> None:
+        task = self._state.tasks[id_]
+        logs = self._state.logs_of(id_)
+        log_bytes = sum(log.bytes_before(log.end) for log in (logs.journal, logs.inbox))
+        self.add(task.queue.name, 0, len(b"null") - len(task.value) - log_bytes)
+
     def _size_bytes(self, task: Task) -> int:
         shared = task.shared
         own_bytes = len(task.value) + len(shared.err) + optional_bytes(shared.optional)
@@ -279,10 +298,10 @@ class _Tally:
         for place in [] if parent is None else self._places_of(parent.id):
             self.add(place, 0, len(result), len(result) if is_error else 0)
 
-    def add_logs(self, modify: op.Modify, removed: Container[str]) -> None:
+    def add_logs(self, modify: op.Modify, removed: Container[str], pruned: Container[str]) -> None:
         """Charge each task's queue for the change in size of the task's journal, output stream and inbox.
 
-        The tasks whose ids are in ``removed`` are skipped.
+        The tasks whose ids are in ``removed`` are skipped. Of those in ``pruned``, only the streams count.
         """
         state = self._state
         more = op.more_of(modify)
@@ -290,11 +309,12 @@ class _Tally:
             (append.id, ENTRY_BYTES + len(append.value) + names_bytes(append.only_signals))
             for append in more.appends
         ]
+        amounts += [
+            (trim.id, -state.logs_of(trim.id).log(trim.log).bytes_before(trim.position))
+            for trim in more.trims
+        ]
+        amounts = [(id_, size_bytes) for id_, size_bytes in amounts if id_ not in pruned]
         amounts += [(emit.id, streams.bytes_of(emit)) for emit in more.emits]
-        for trim in more.trims:
-            amounts.append(
-                (trim.id, -state.logs_of(trim.id).log(trim.log).bytes_before(trim.position))
-            )
         started = inbox.started_by(state, modify)
         for post in more.posts:
             new = None if post.id else started.get((post.queue, post.key))

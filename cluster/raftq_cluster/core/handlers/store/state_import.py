@@ -251,6 +251,7 @@ def discard(state: State) -> None:
     state.expiring = Deadlines()
     state.failures = FailureTable()
     state.retried_failures = FailureTable()
+    state.leading_runs = {}
     docs = DocStore()
     docs.first_version = state.docs.first_version
     docs.copies = state.copies

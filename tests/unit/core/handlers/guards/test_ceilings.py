@@ -87,7 +87,7 @@ WRITES: dict[str, tuple[Build, int]] = {
     "task": (lambda _: request(op.Insert(JOBS, "a", value=LARGE, err="e",
         optional=OptionalFields(headers=b"{}", key="k"))), growth.NEW),
     "links": (lambda t: transact(inserts=[op.Insert(JOBS, "a")], links=[(0, (t.insert(JOBS).id,))]), growth.NEW),
-    "first entry": (first_entry, growth.BEGIN),
+    "first entry": (first_entry, growth.END),  # it takes the lead; see test_draining.py
     "signal": (signal, growth.BEGIN),
     "value": (lambda t: request(changing(t.insert(JOBS), value=LARGE)), growth.CONTINUE),
     "move": (from_other_prefix, growth.CONTINUE),

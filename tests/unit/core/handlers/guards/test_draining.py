@@ -1,0 +1,144 @@
+"""Who may use the headroom of a full store: the leading run, and the work that shares the first half."""
+
+from typing import Any
+
+import pytest
+from tests.support.state_machine.workflow_table import (
+    JOBS,
+    QUEUE,
+    WorkflowTable,
+    changing,
+    deleting,
+    fields_of,
+    request,
+    suspending,
+)
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import JOB, WORKFLOW
+from raftq_cluster.core.handlers.guards import draining
+from raftq_cluster.core.handlers.guards.growth import BEGIN, CONTINUE, END
+from raftq_cluster.core.outcomes import Modified
+from raftq_cluster.core.request_header import Ceilings, StoreLimit
+
+EIGHTH = 100_000
+LARGE = b'"%b"' % (b"x" * 998)
+NEXT = "/app/next"
+
+
+def fits(table: WorkflowTable, level: int, *parts: Any) -> bool:
+    """Send a modification to a store that has just used up this level of its headroom."""
+    full_at = table.machine.growth(request()).store_bytes - level * EIGHTH
+    limit = StoreLimit("max_stored_bytes", 1, "", full_at, 8 * EIGHTH)
+    header = op.RequestHeader(ceilings=Ceilings(limits=[limit]))
+    return isinstance(table.send(*parts, header=header), Modified)
+
+
+def running(table: WorkflowTable, queue: str = JOBS) -> Any:
+    table.insert(queue)
+    return table.claim_one(queue)
+
+
+def follow_up(row: Any, id_: str, queue: str = NEXT) -> list[Any]:
+    return [deleting(row), op.Insert(queue, id_, value=LARGE, kind=JOB)]
+
+
+def leaders(table: WorkflowTable) -> set[str]:
+    return {id_ for run in table.machine.leading_runs.values() for id_ in run}
+
+
+def with_other_leader() -> WorkflowTable:
+    table = WorkflowTable()
+    assert fits(table, CONTINUE, *follow_up(running(table), "leader", "/app/other"))
+    return table
+
+
+def test_refused_commit_takes_the_lead_and_passes_it_to_its_follow_ups() -> None:
+    table = WorkflowTable()
+    assert not fits(table, END, *follow_up(first := running(table), "a"))
+    assert fits(table, END - 1, *follow_up(first, "a"))
+    assert not fits(table, CONTINUE, *follow_up(second := running(table), "b", "/app/other"))
+    parts = follow_up(table.claim_one(NEXT), "aa")
+    assert fits(table, END - 1, *parts, op.Insert(NEXT, "ab"))
+    assert leaders(table) == {"aa", "ab"}
+    table.accepted(deleting(table.task("aa")), deleting(table.task("ab")))
+    assert fits(table, END - 1, *follow_up(second, "b"))
+    assert leaders(table) == {"b"}
+
+
+def test_each_prefix_has_its_own_lead() -> None:
+    table = with_other_leader()
+    assert fits(table, CONTINUE, *follow_up(running(table, "/blog/job"), "a", "/blog/next"))
+
+
+def test_lead_is_not_inherited_once_the_store_has_room() -> None:
+    table = with_other_leader()
+    assert fits(table, -1, *follow_up(table.claim_one("/app/other"), "a"))
+    assert not table.machine.leading_runs
+
+
+def test_neither_new_work_nor_a_task_without_a_worker_nor_several_tasks_take_the_lead() -> None:
+    table = WorkflowTable()
+    assert not fits(table, 1, op.Insert(JOBS, "new"))
+    assert not fits(table, CONTINUE, *follow_up(table.insert(QUEUE), "a"))
+    assert not fits(table, CONTINUE, *follow_up(running(table), "a"), deleting(running(table)))
+
+
+@pytest.mark.parametrize("waits_for", ["timer", "worker"])
+def test_run_that_only_waits_loses_the_lead_to_a_write_of_the_next_level(waits_for: str) -> None:
+    table = with_other_leader()
+    if waits_for == "timer":
+        table.accepted(changing(table.task("leader"), arrival=op.DELAY, ms=1_000))
+    else:
+        table.pass_ms(draining.MAX_READY_MS)
+    row = running(table)
+    assert not fits(table, CONTINUE + 1, *follow_up(row, "a"))
+    assert fits(table, CONTINUE, *follow_up(row, "a"))
+    assert (leaders(table), fields_of(table.task("leader")).leads) == ({"a"}, "")
+
+
+@pytest.mark.parametrize(("order", "first"), [("priority", "a"), ("fifo", "old")])
+def test_leading_jobs_overtake_unless_their_queue_is_ordered(order: str, first: str) -> None:
+    table = WorkflowTable()
+    table.configure(NEXT, order=order)
+    table.insert(NEXT, "old")
+    assert fits(table, CONTINUE, *follow_up(running(table), "a"))
+    assert table.claim_one(NEXT).id == first
+
+
+def test_follow_up_gets_little_headroom_if_its_queue_has_a_backlog() -> None:
+    table = with_other_leader()
+    assert fits(table, CONTINUE - 1, *follow_up(running(table), "a"))
+    assert not fits(table, draining.INTO_BACKLOG, *follow_up(row := running(table), "b"))
+    postponed = changing(table.claim_one(NEXT), arrival=op.DELAY, ms=1_000)
+    table.accepted(postponed)
+    assert not fits(table, draining.INTO_BACKLOG, *follow_up(row, "b"))
+    table.accepted(changing(table.task("a"), err="it has failed"))
+    assert fits(table, CONTINUE - 1, *follow_up(row, "b"))
+
+
+def test_child_may_begin_where_another_workflow_may_not() -> None:
+    table = with_other_leader()
+    table.waiting_for(op.Insert(NEXT, "child", kind=WORKFLOW))
+    assert not fits(table, BEGIN, table.appending(running(table, "/app/new")))
+    assert fits(table, CONTINUE - 1, table.appending(table.claim_one(NEXT)))
+
+
+def test_last_entry_of_another_run_leaves_the_reserve_alone() -> None:
+    table = with_other_leader()
+    row = table.started()
+    assert not fits(table, CONTINUE, table.appending(row), changing(row, queue=QUEUE + "/err"))
+
+
+def test_signal_reaches_a_waiting_workflow_although_waiting_ones_fill_the_store() -> None:
+    table = WorkflowTable()
+    table.accepted(suspending(table.started()))
+    assert fits(table, CONTINUE, op.Post("flow", name="approved", value=LARGE))
+    assert not fits(table, CONTINUE, op.Post("flow", name="again", value=LARGE))
+    assert leaders(table) == {"flow"}
+
+
+def test_no_run_leads_before_the_upgrade() -> None:
+    table = WorkflowTable()
+    table.machine.set_rules(2)
+    assert not fits(table, CONTINUE, *follow_up(running(table), "a"))
