@@ -16,8 +16,13 @@ const LEASE_MS = 90;
 const LARGE = "é".repeat(600_000);
 
 /** Starts a run, and records the lengths of its renewals and its other writes. */
-function start(handler: Handler, onWrite = (_: wire.ModifyRequest): unknown => 0, inUploadTurn = serial()) {
-  const task: wire.Task = { id: "a", queue: "/q", version: 1, value: {}, modified: 0, at: LEASE_MS };
+function start(
+  handler: Handler,
+  onWrite = (_: wire.ModifyRequest): unknown => 0,
+  inUploadTurn = serial(),
+  fields: Partial<wire.Task> = {},
+) {
+  const task: wire.Task = { id: "a", queue: "/q", version: 1, value: {}, modified: 0, at: LEASE_MS, ...fields };
   const [leases, writes] = [[] as number[], [] as wire.ModifyRequest[]];
   const services: Services = {
     handler,
@@ -120,6 +125,18 @@ test("a result that finds no room counts as an attempt", async () => {
   const change = writes.at(-1)!.changes?.[0];
   assert.equal(change?.attempt, 1);
   assert.match(change.err!, /has run.*no room/);
+});
+
+test("a lack of room never uses up the default attempts", async () => {
+  const { ended, writes } = start(
+    () => "done",
+    ({ completions }) => completions && Promise.reject(new RaftqError("store_full", "no room")),
+    serial(),
+    { attempt: 19 },
+  );
+  await ended;
+  const change = writes.at(-1)!.changes?.[0];
+  assert.deepEqual([change?.attempt, change?.queue], [20, undefined]);
 });
 
 test("a timeout that the caller has set holds for a large request, except for a worker's", async () => {

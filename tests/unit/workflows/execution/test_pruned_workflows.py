@@ -77,3 +77,26 @@ def test_failed_workflow_keeps_its_journal_in_a_full_store(app, jobs):
     task = app.client.task(handle.id)
     assert (task.state, task.value) == ("failed", {"note": NOTE})
     assert app.client.workflows.logs(handle.id, journal=0).journal.records
+
+
+def test_rerun_of_a_pruned_job_takes_its_arguments_from_the_history(app, jobs, order):
+    handle = order.enqueue(NOTE)
+    limits = jobs.queue._node._service.limits
+    fill_store(app, jobs)
+    jobs.advance()
+    jobs.queue._node._service.limits = limits
+    app.client.jobs.rerun(handle.id)
+    assert [task.value for task in app.client.tasks(order.queue)] == [{"note": NOTE}]
+
+
+def test_sender_is_not_told_that_a_pruned_workflow_has_dropped_the_signal_that_it_read(app, jobs):
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.receive("paid")
+
+    handle = order.enqueue()
+    handle.send("paid", id="1")
+    fill_store(app, jobs)
+    jobs.advance()
+    with pytest.raises(raftq.OutcomeUnknown, match="dropped its journal"):
+        handle.send("paid", id="1", wait="1s")
