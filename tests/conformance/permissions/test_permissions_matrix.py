@@ -421,6 +421,23 @@ async def test_docs_of_nodes_need_admin_on_all_queues(
                 assert (NEEDS_OPERATOR in answer) == (grant != "all:*"), (grant, request)
 
 
+@pytest.mark.parametrize("protocol", NODE_DOCS)
+@pytest.mark.parametrize("app", ["", "/shop"])
+async def test_pattern_does_not_cover_records_of_functions_by_accident(
+    tmp_path: Path, protocol: str, app: str
+) -> None:
+    serving, how, _, _ = PROTOCOLS[protocol]
+    tokens, namespace = Tokens(tmp_path, other=["all:*"]), f"{app}/raftq-functions"
+    accidental = [f"all:{app}/r*"], [f"all:{app}/raft*"]
+    intended = [f"all:{app}/*"], [f"all:{app}/raftq-*"], [f"all:{app}/r*", f"all:{namespace}"]
+    async with serving(tokens, how) as (_, ask_any):
+        for grants in (*accidental, *intended):
+            tokens.write(caller=grants)
+            for verb, request in NODE_DOCS[protocol]:
+                answer = await ask_any(verb, in_namespace(request, namespace))
+                assert ("needs the permission" in answer) == (grants in accidental), answer
+
+
 @pytest.mark.parametrize("namespace", NAMESPACES)
 async def test_policy_agent_cannot_grant_docs_of_nodes(namespace: str) -> None:
     async with http_node.serving() as node:

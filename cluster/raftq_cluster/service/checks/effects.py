@@ -11,7 +11,7 @@ state.
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftq.wire.names import is_trusted_namespace
+from raftq.wire.names import FUNCTIONS_SUFFIX, is_trusted_namespace
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.permissions import (
@@ -62,16 +62,31 @@ def _never(_operation: Any) -> bool:
     return False
 
 
-def doc_needs(permission: int, namespace: str) -> Iterator[Need]:
+def doc_needs(permission: int, namespace: str, grants: Grants) -> Iterator[Need]:
     """Yield what is needed to use ``permission`` on the docs of a namespace."""
     if namespace in NODE_NAMESPACES:
         yield ADMIN, EVERYWHERE, False
     yield permission, namespace, True
+    app = namespace.removesuffix(FUNCTIONS_SUFFIX)
+    if app != namespace and _covers_records_by_accident(grants, permission, app):
+        yield permission, f"{app}/*", True
 
 
-def _claim_docs_needs(claim: op.ClaimDocs, _grants: Grants) -> Iterator[Need]:
+def _covers_records_by_accident(grants: Grants, permission: int, app: str) -> bool:
+    """Return whether only patterns such as ``APP/r*`` give a permission on the records of an app's functions.
+
+    Those are meant for some of its queues, but a record decides when the tasks of any of them expire.
+    """
+    namespace = app + FUNCTIONS_SUFFIX
+    stems = [
+        grant[0].removesuffix("*") for grant in grants if allows([grant], permission, namespace)
+    ]
+    return bool(stems) and all(len(f"{app}/") < len(stem) < len(f"{app}/raftq") for stem in stems)
+
+
+def _claim_docs_needs(claim: op.ClaimDocs, grants: Grants) -> Iterator[Need]:
     for doc_set in claim.sets:
-        yield from doc_needs(CLAIM, doc_set.namespace)
+        yield from doc_needs(CLAIM, doc_set.namespace, grants)
 
 
 def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
@@ -92,10 +107,10 @@ def _modify_needs(modify: op.Modify, grants: Grants) -> Iterator[Need]:
         (CLAIM, docs.leases),
     ):
         for part in parts:
-            yield from doc_needs(permission, part.namespace)
+            yield from doc_needs(permission, part.namespace, grants)
     for doc in docs.inserts:
         if is_trusted_namespace(doc.namespace):
-            yield CHANGE, doc.namespace, True
+            yield from doc_needs(CHANGE, doc.namespace, grants)
 
 
 def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
