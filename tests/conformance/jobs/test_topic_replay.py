@@ -30,7 +30,7 @@ async def claimed(service, queue):
 
 
 def contents(task):
-    fields = ("value", "value_b64", "group", "priority", "headers", "key", "kind", "keep_ms")
+    fields = ("value", "value_b64", "group", "priority", "headers", "kind", "keep_ms")
     return [getattr(task, name) for name in fields], json.decode(task.job_header)
 
 

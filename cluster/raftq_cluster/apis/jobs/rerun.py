@@ -6,8 +6,9 @@ A retry with the same idempotency key gets the outcome of the first attempt, eve
 or been deleted. That works because a retry is recognized by a hash of the request, not by a hash of the copied job.
 
 With ``to``, the job is a topic's message, and the copy is the one that the relay would make for that subscriber. A
-replay of many messages may be repeated long after its idempotency keys have expired. So the copy's id is derived from
-the key, and the request does nothing if the subscriber has a task or a record with that id.
+replay of many messages may be repeated long after its idempotency keys have expired. So the copy gets a task key that
+is derived from the idempotency key, and the request does nothing if the subscriber has a task or a record with it. A
+derived id would not do: ids are shared by all teams, so any reader of the topic could take it, or probe the job.
 """
 
 from hashlib import blake2b
@@ -37,7 +38,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.topics.delivery import fields_of_copy
 from raftq_cluster.service.topics.stored import check_subscription
 
-_ID_BYTES: Final = 16
+_KEY_BYTES: Final = 16
 _HAS_JOBS: Final = "its arguments include other jobs"
 
 
@@ -79,17 +80,18 @@ async def _copy_to_subscriber(
     check_queue(queue, "to")
     if not await client.allows(INSERT, queue):
         raise refusal_of(forbidden(INSERT, queue))
-    id_ = ""
+    task_key = ""
     if key := request.idempotency_key:
         names = f"{queue} {request.id} {request.record or ''} {key}"
-        id_ = blake2b(names.encode(), digest_size=_ID_BYTES).hexdigest()
-        index, is_there = await _find_copy(call, client, queue, id_)
-        if is_there:
+        task_key = f"raftq-replay-{blake2b(names.encode(), digest_size=_KEY_BYTES).hexdigest()}"
+        index, id_ = await _find_copy(call, client, queue, task_key)
+        if id_:
             return index, api.RerunReply(id=id_, queue=queue, is_duplicate=True)
     source, message = await _source_and_insert(call, client, request)
     check_subscription(message.queue, queue)
     insert = _as_copy(_like(source, queue), message.queue)
-    insert.id = id_ or UNSET
+    if task_key:
+        insert.key, insert.if_key_exists = task_key, "keep"
     document = wire.ModifyRequest(inserts=[insert], claimant=request.claimant)
     if request.dry_run:
         index, _ = await call(client, "modify", replace(document, dry_run=True))
@@ -99,17 +101,18 @@ async def _copy_to_subscriber(
     modify = requests.with_fingerprint(modify, replace(request, claimant=""))
     index, (outcome,) = await client.run([modify])
     (task,) = responses.render_modify(index, outcome).inserted
-    return index, api.RerunReply(id=task.id, queue=queue)
+    return index, api.RerunReply(id=task.id, queue=queue, is_duplicate=task.duplicate is True)
 
 
-async def _find_copy(call: Call, client: ServiceApi, queue: str, id_: str) -> tuple[int, bool]:
-    """Return a log index, and whether a subscriber has or had the task ``id_``. A task that ends meanwhile is found."""
+async def _find_copy(call: Call, client: ServiceApi, queue: str, key: str) -> tuple[int, str]:
+    """Return a log index, and the id of a subscriber's job with this key, or "". One that ends meanwhile is found."""
     reader = client.with_permissions(READ, *queues_of(queue))
-    index, listing = await call(reader, "tasks", wire.TasksRequest(id=[id_], omit_values=True))
+    request = wire.TasksRequest(queue=queue, key=key, omit_values=True)
+    index, listing = await call(reader, "tasks", request)
     if listing.tasks:
-        return index, True
-    index, page = await call(reader, "search_history", SearchRequest(id=id_, limit=1))
-    return index, bool(page.records)
+        return index, listing.tasks[-1].id
+    index, page = await call(reader, "search_history", SearchRequest(queue=queue, key=key, limit=1))
+    return index, page.records[0].id if page.records else ""
 
 
 def _as_copy(insert: wire.Insert, topic: str) -> wire.Insert:
