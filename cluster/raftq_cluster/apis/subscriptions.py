@@ -161,6 +161,9 @@ async def _check_limits(node: ServiceApi, queue: str, subscribers: int) -> None:
     share = SHARE_RATIO * (limit - limit // RESERVE_DIVISOR - total - 1)
     if total < share or node.tenant == NO_TOKEN or node.tenant.startswith(op.UNLIMITED):
         return
+    if share <= 0:
+        what = f"the cluster has {total} subscriptions, and the rest is for operators"
+        raise over_limit("too_large", what, "max_subscriptions", limit, "topic")
     prefix = prefix_of(queue)
     docs = (await node.read(docs_query(None, omit_values=True))).value
     if sum(prefix_of(doc.secondary_key) == prefix for doc in docs) >= share:

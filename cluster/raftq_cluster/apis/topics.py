@@ -8,7 +8,7 @@ from raftq.wire import subscriptions as api
 from raftq.wire.history import SearchReply, SearchRequest
 from raftq.wire.jobs import is_under
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Result, Verb
-from raftq_cluster.apis.owed_copies import Owed, owed_copies
+from raftq_cluster.apis.owed_copies import owed_copies
 from raftq_cluster.apis.reading import cut
 from raftq_cluster.apis.shard_rules import Forward
 from raftq_cluster.apis.subscriptions import readable_names, readable_subscriptions, shown_setter
@@ -19,6 +19,7 @@ from raftq_cluster.service.checks import paths
 from raftq_cluster.service.consumer import LEASE_MS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.topics.stored import Subscription
+from raftq_cluster.service.topics.subscribers import why_revoked
 
 
 async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -> Result:
@@ -56,6 +57,7 @@ async def _subscriber_of(service: ServiceApi, subscription: Subscription) -> api
         set_by=await shown_setter(service, subscription),
         since=subscription.since,
         held_until=subscription.held_until,
+        error=why_revoked(subscription, service.copy_checks),
     )
 
 
@@ -84,7 +86,8 @@ async def _add_owed(
     owed = await owed_copies(service, topic.name, subscriptions)
     topic.missing = [queue for queue in owed if not owed[queue].is_subscribed]
     for subscriber in topic.subscribers:
-        subscriber.owed, subscriber.error, _ = owed.get(subscriber.queue, Owed(0))
+        if subscriber.queue in owed:
+            subscriber.owed, subscriber.error, _ = owed[subscriber.queue]
 
 
 async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus) -> None:

@@ -95,6 +95,7 @@ FULL_STORE_DRAINS: Final = Feature(
     "A full store always finishes the work that it has accepted.",
     ("OptionalFields.leads", "OptionalFields.pruned"),
 )
+GUARDS_MESSAGES: Final = Feature(3, "Editing a topic's message needs the permission delete.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -118,4 +119,5 @@ FEATURES: Final[Sequence[Feature]] = (
     OWNER_REMOVES_MEMBER,
     CLAIMS_FREE_DOCS,
     FULL_STORE_DRAINS,
+    GUARDS_MESSAGES,
 )

@@ -15,7 +15,7 @@ class CopyChecks:
     """What this node knows about whether a copy may be made. It checks no client's permissions.
 
     Attributes:
-        may_read: whether the token of a tenant may still read a queue. A node with a tokens file replaces it.
+        allows: whether a tenant's token still has a permission on a queue. A node with a tokens file replaces it.
     """
 
     def __init__(
@@ -23,7 +23,7 @@ class CopyChecks:
     ) -> None:
         self._backend = backend
         self._storage_refusal = storage_refusal
-        self.may_read: Callable[[str, str], bool] = lambda _tenant, _queue: True
+        self.allows: Callable[[str, int, str], bool] = lambda _tenant, _permission, _queue: True
 
     async def refusal(self, modify: op.Modify) -> Refused | None:
         """Return why this shard would refuse a modification now. Nothing is logged.

@@ -11,7 +11,8 @@ from raftq.wire import subscriptions
 from raftq.wire.tokens import digest_of
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Cap
-from raftq_cluster.service.access.authentication import may_still_read
+from raftq_cluster.core.permissions import READ
+from raftq_cluster.service.access.authentication import still_allows
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
@@ -32,22 +33,41 @@ def tokens_file(tmp_path, name, *permissions):
     return TokenStore(path)
 
 
-@pytest.mark.parametrize("left", [("mail", "all:/mail/*"), ("other", *OF_MAIL)])
-async def test_relay_withholds_messages_from_subscriber_that_has_lost_read(node, tmp_path, left):
+@pytest.mark.parametrize(
+    ("left", "reason"),
+    [
+        (("mail", "all:/mail/*"), "may no longer read the topic"),
+        (("mail", "all:/shop/*", "read:/mail/*"), "may no longer insert into it"),
+        (("other", *OF_MAIL), "may no longer read the topic"),
+    ],
+)
+async def test_relay_withholds_messages_from_subscriber_that_has_lost_a_permission(
+    node, tmp_path, left, reason
+):
     await ask(token(node.service, "mail", *OF_MAIL), "subscribe", topic=PAID, queue=MAIL)
     await node.subscribe(POINTS)
-    node.service.copy_checks.may_read = partial(may_still_read, tokens_file(tmp_path, *left))
+    node.service.copy_checks.allows = partial(still_allows, tokens_file(tmp_path, *left))
     await node.publish(7)
     await node.after(4_000)
     assert (await node.values(MAIL), await node.values(POINTS)) == ([], [7])
     (problem,) = (await node.ask("problems")).problems
-    assert "may no longer read" in problem.why
+    assert reason in problem.why
+
+
+async def test_topics_tell_subscriber_that_has_lost_read_why_it_gets_nothing(node, tmp_path):
+    await ask(token(node.service, "mail", *OF_MAIL), "subscribe", topic=PAID, queue=MAIL)
+    tokens = tokens_file(tmp_path, "mail", "all:/mail/*")
+    node.service.copy_checks.allows = partial(still_allows, tokens)
+    await node.publish(7)
+    (topic,) = (await ask(token(node.service, "mail", "all:/mail/*"), "topics")).topics
+    (own,) = topic.subscribers
+    assert (own.owed, "may no longer read" in own.error) == (0, True)
 
 
 async def test_subscribe_with_new_token_resumes_revoked_subscription(node, tmp_path):
     await ask(token(node.service, "old", *OF_MAIL), "subscribe", topic=PAID, queue=MAIL)
     tokens = tokens_file(tmp_path, "new", *OF_MAIL)
-    node.service.copy_checks.may_read = partial(may_still_read, tokens)
+    node.service.copy_checks.allows = partial(still_allows, tokens)
     await node.publish(7)
     worker = token(node.service, "new", *OF_MAIL)
     assert (await ask(worker, "subscriptions")).subscriptions == []
@@ -58,11 +78,11 @@ async def test_subscribe_with_new_token_resumes_revoked_subscription(node, tmp_p
     assert (stored.set_by, stored.in_code) == ("new", False)
 
 
-async def test_may_still_read_trusts_issuer_and_policy_agent(tmp_path):
+async def test_still_allows_trusts_issuer_and_policy_agent(tmp_path):
     tokens = tokens_file(tmp_path, "mail", "all:/mail/*")
-    assert may_still_read(tokens, "ada@example.org (example.org)", PAID)
-    assert may_still_read(tokens, "mail", PAID, has_agent=True)
-    assert not may_still_read(tokens, "gone", PAID, has_agent=True)
+    assert still_allows(tokens, "ada@example.org (example.org)", READ, PAID)
+    assert still_allows(tokens, "mail", READ, PAID, has_agent=True)
+    assert not still_allows(tokens, "gone", READ, PAID, has_agent=True)
 
 
 async def test_problems_ignore_error_that_a_publisher_has_forged(node):
@@ -106,6 +126,56 @@ async def test_subscribe_leaves_room_for_other_prefixes_and_operators(node, monk
         await ask(team, "subscribe", topic=PAID, queue=MAIL)
     await ask(team, "subscribe", topic=PAID, queue=POINTS)
     await ask(token(node.service, "root", "all:*"), "subscribe", topic=PAID, queue=MAIL)
+
+
+async def test_subscribe_blames_no_prefix_when_only_the_reserve_is_left(node, monkeypatch):
+    monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 32)
+    await node.subscribe(*[f"/loyalty/f{number}" for number in range(30)])
+    with pytest.raises(Refusal, match="has 30 subscriptions, and the rest is for operators"):
+        await ask(token(node.service, "mail", *OF_MAIL), "subscribe", topic=PAID, queue=MAIL)
+
+
+async def parked_message(node):
+    """Return the target of a message of which ``POINTS`` has a copy, and ``MAIL`` has none yet."""
+    await node.subscribe(POINTS)
+    await node.subscribe(MAIL, held=True)
+    await node.publish(1_000)
+    (task,) = await node.tasks(PAID)
+    return {"id": task.id, "version": task.version}
+
+
+@pytest.mark.parametrize("fields", [{"value": 1}, {"job_header": {}}])
+async def test_change_alone_cannot_rewrite_message(node, fields):
+    message = await parked_message(node)
+    changer = token(node.service, "changer", f"read,change:{PAID}")
+    with pytest.raises(Refusal, match=f"permission delete on queue {PAID}"):
+        await ask(changer, "modify", changes=[message | fields])
+    await node.subscribe(MAIL)
+    await node.after(4_000)
+    assert (await node.values(MAIL), await node.values(POINTS)) == ([1_000], [1_000])
+
+
+async def test_change_alone_can_still_cancel_message(node):
+    message = await parked_message(node)
+    changer = token(node.service, "changer", f"read,change:{PAID}")
+    assert (await ask(changer, "cancel", ids=[message["id"]])).counts == {"cancelled": 1}
+
+
+async def test_change_alone_rewrites_message_before_the_upgrade():
+    async with topic_node(log_format=2) as node:
+        (task,) = await node.publish(7, delay_ms=60_000)
+        change = {"id": task.id, "version": task.version, "value": 1, "delay_ms": 60_000}
+        await ask(token(node.service, "changer", f"change:{PAID}"), "modify", changes=[change])
+        assert await node.values(PAID) == [1]
+
+
+async def test_id_of_replayed_copy_cannot_be_derived_from_the_message():
+    ids = set()
+    for _ in range(2):
+        async with topic_node() as node:
+            await node.publish(7, id="m", keep_ms=60_000)
+            ids.add((await node.ask("rerun", id="m", to=MAIL, idempotency_key="once")).id)
+    assert len(ids) == 2
 
 
 async def test_copy_keeps_only_the_shield_of_the_reserved_headers(node):

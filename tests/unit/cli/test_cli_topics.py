@@ -22,6 +22,12 @@ def test_topics_subscribe_and_unsubscribe_say_what_has_changed(queue):
     assert "was not" in run("unsubscribe", PAID, "/mail/receipt").err
 
 
+def test_topics_says_why_subscriber_of_unreadable_topic_gets_nothing():
+    topic = TopicStatus(name=PAID, subscribers=[Subscriber(queue="/mail/a", error="no token")])
+    ran = invoke(RecordingClient(topics=TopicsReply(topics=[topic], more=False)), "topics")
+    assert f"messages of {PAID} wait for /mail/a: no token" in ran.err
+
+
 def test_topics_shows_what_is_undelivered():
     full = Subscriber(queue="/mail/receipt", owed=3, error="it is full")
     topics = [

@@ -73,7 +73,7 @@ def _report_undelivered(invocation: Invocation, topic: "TopicStatus") -> None:
     from raftq.wire.subscriptions import NO_SUBSCRIBER
 
     for subscriber in topic.subscribers:
-        if subscriber.owed:
+        if subscriber.owed or subscriber.error:
             reason = subscriber.error or "it is catching up"
             invocation.say(f"messages of {topic.name} wait for {subscriber.queue}: {reason}")
     for queue in topic.missing:

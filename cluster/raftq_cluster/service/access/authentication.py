@@ -184,8 +184,10 @@ class Unauthenticated(AuthorizedService):
         return Refused(UNAUTHENTICATED, _MISSING_DETAIL)
 
 
-def may_still_read(tokens: TokenStore, tenant: str, queue: str, *, has_agent: bool = False) -> bool:
-    """Return whether a tenant that could read a queue still can, as far as that is known without its request.
+def still_allows(
+    tokens: TokenStore, tenant: str, permission: int, queue: str, *, has_agent: bool = False
+) -> bool:
+    """Return whether a tenant still has a permission that it had, as far as that is known without its request.
 
     It is unknown for the token of an issuer, whose tenant ends with that issuer in brackets. With a policy agent, it is
     known only whether the token exists.
@@ -193,7 +195,7 @@ def may_still_read(tokens: TokenStore, tenant: str, queue: str, *, has_agent: bo
     if tenant == NO_TOKEN or tenant.endswith(")"):
         return True
     grants = tokens.grants_by_name.get(tenant)
-    return grants is not None and (has_agent or permissions.allows(grants, permissions.READ, queue))
+    return grants is not None and (has_agent or permissions.allows(grants, permission, queue))
 
 
 def require_metrics_access(service: ServiceApi) -> None:

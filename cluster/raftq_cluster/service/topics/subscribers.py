@@ -3,11 +3,13 @@
 from collections.abc import Iterable
 from typing import Final
 
+from raftq_cluster.core.permissions import INSERT, READ
 from raftq_cluster.service.copy_checks import CopyChecks
 from raftq_cluster.service.topics.stored import Subscription
 
 _HELD: Final = "the current code has no such on=, so its messages wait for a rollback"
-_REVOKED: Final = "the token that has subscribed it may no longer read the topic"
+_MAY_NOT_READ: Final = "the token that has subscribed it may no longer read the topic"
+_MAY_NOT_INSERT: Final = "the token that has subscribed it may no longer insert into it"
 
 
 class Subscribers:
@@ -38,6 +40,11 @@ class Subscribers:
 
 def why_barred(subscription: Subscription, checks: CopyChecks) -> str:
     """Return why a subscriber must get no copy now, or ""."""
-    if subscription.held_until:
-        return _HELD
-    return "" if checks.may_read(subscription.set_by, subscription.topic) else _REVOKED
+    return _HELD if subscription.held_until else why_revoked(subscription, checks)
+
+
+def why_revoked(subscription: Subscription, checks: CopyChecks) -> str:
+    """Return why the subscription's token could no longer make a copy itself, or ""."""
+    if not checks.allows(subscription.set_by, READ, subscription.topic):
+        return _MAY_NOT_READ
+    return "" if checks.allows(subscription.set_by, INSERT, subscription.queue) else _MAY_NOT_INSERT
