@@ -77,9 +77,8 @@ def are_apart(client: ServiceApi, topic: str, queue: str) -> bool:
 def _subscribed(wanted: Subscription, old: Subscription | None) -> Subscription:
     if old is None:
         return wanted
-    if (
-        wanted.held_until
-    ):  # repeating this must not extend a hold, which bounds the waiting messages
+    # A repeated request must not extend a hold, which bounds the waiting messages.
+    if wanted.held_until:
         return old
     if old.held_until:
         return wanted
@@ -173,8 +172,8 @@ async def _check_limits(node: ServiceApi, queue: str, subscribers: int) -> None:
 
 async def _subscriptions(client: ServiceApi, request: api.SubscriptionsRequest) -> Result:
     index, found = await readable_subscriptions(client, paths.name_of(request.path))
-    # Leave out those that are held or whose token is revoked, because
-    # a worker subscribes only if it does not find its subscription here.
+    # Leave out those that are held or whose token is revoked, because a worker subscribes only if it does not find its
+    # subscription here.
     active = [
         api.Subscription(
             topic=stored.topic,

@@ -164,7 +164,7 @@ def fields_of_copy(
     subscriber has declared.
     """
     if RESERVED_HEADER_PREFIX.encode() in headers:
-        # raftq's own headers concern only the message. But a cleanup stays shielded, whoever carries it out.
+        # raftq's own headers concern only the message. But the copies of a cleanup stay shielded.
         kept = {
             name: text
             for name, text in fields_of(headers).items()
