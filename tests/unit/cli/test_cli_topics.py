@@ -28,6 +28,13 @@ def test_topics_says_why_subscriber_of_unreadable_topic_gets_nothing():
     assert f"messages of {PAID} wait for /mail/a: no token" in ran.err
 
 
+def test_topics_prints_end_of_hold_as_time():
+    subscribers = [Subscriber(queue="/mail/a", held_until=1_000), Subscriber(queue="/mail/b")]
+    reply = TopicsReply(topics=[TopicStatus(name=PAID, subscribers=subscribers)])
+    (topic,) = json.loads(invoke(RecordingClient(topics=reply), "topics", "-o", "json").out)
+    assert [it["held_until"] for it in topic["subscribers"]] == ["1970-01-01T00:00:01.000Z", None]
+
+
 def test_topics_shows_what_is_undelivered():
     full = Subscriber(queue="/mail/receipt", owed=3, error="it is full")
     topics = [

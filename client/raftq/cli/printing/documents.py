@@ -29,12 +29,14 @@ _JOB_COUNT_FIELDS: Final = (
 _TIME_FIELDS: Final = frozenset(
     {
         "since", "last_seen_at", "ended_at", "claimed_at", "at", "created",
-        "modified", "oldest_ready_at", "start", "end",
+        "modified", "oldest_ready_at", "start", "end", "held_until",
         "due", "undeclared_since", "scheduled_at", "first", "last", "next_claim_at", "snoozed_until",
     }
 )  # fmt: skip
 # Times in which 0 means unknown or not applicable. It is printed as null.
-_OPTIONAL_TIME_FIELDS: Final = frozenset({"since", "ended_at", "claimed_at", "first", "last"})
+_OPTIONAL_TIME_FIELDS: Final = frozenset(
+    {"since", "ended_at", "claimed_at", "first", "last", "held_until"}
+)
 
 
 def document_of(row: "Struct") -> Document:
