@@ -5,7 +5,8 @@ header says to whom a copy is still ``owed``. The modification names the message
 second relay loses or repeats a copy. A message without ``owed`` owes one to every subscriber.
 
 A publisher lists the subscribers that its code declares as ``expected``, because their workers may not have started
-yet. The message waits for them as long as for a held subscription. The list never causes a copy by itself.
+yet. The message waits for them as long as for a held subscription. The list never causes a copy by itself. It stops
+counting for a queue that had subscribed when the message was parked, and has since been unsubscribed with its messages.
 """
 
 from collections.abc import Callable, Container
@@ -49,9 +50,13 @@ _EXPIRES_AT: Final = (
     "expires_at"  # in the header of a parked message, whose arrival time has changed
 )
 _OWED_IN: Final = "owed_in"  # in that header too: its topic. A node of 0.2.0 leaves it out
+# In that header too: the expected queues that had subscribed, each with the end of its hold, or 0.
+_SUBSCRIBED: Final = "subscribed"
+_PARKING_FIELDS: Final = (OWED, _OWED_IN, _EXPIRES_AT, _SUBSCRIBED)
 _EXPIRED: Final = "it has expired before each subscriber had a copy"
 _decode_queues: Final = json.Decoder(list[str]).decode
 _decode_topic: Final = json.Decoder(str).decode
+_decode_holds: Final = json.Decoder(dict[str, int]).decode
 _decode_time: Final = json.Decoder(int).decode
 
 
@@ -89,9 +94,15 @@ class Message:
         is_own = self._field(_OWED_IN, _decode_topic) in (None, self.row.queue)
         return self._field(OWED, _decode_queues) if is_own else None
 
+    def _expected(self) -> list[str]:
+        return (self._field(EXPECTED, _decode_queues) or [])[:MAX_SUBSCRIBERS]
+
     def _missing(self) -> list[str]:
-        expected = (self._field(EXPECTED, _decode_queues) or [])[:MAX_SUBSCRIBERS]
-        missing = [queue for queue in expected if queue not in self._subscribers.by_queue]
+        missing = [queue for queue in self._expected() if queue not in self._subscribers.by_queue]
+        if missing and self._listed() is not None:
+            # A subscription that is gone, although no hold has expired, was ended on purpose.
+            holds, now_ms = self._field(_SUBSCRIBED, _decode_holds) or {}, self._subscribers.now_ms
+            missing = [it for it in missing if it not in holds or 0 < holds[it] <= now_ms]
         return [*filter(can_subscribe, dict.fromkeys(missing))] if missing else missing
 
     def _field(self, name: str, decode: Callable[[Raw], T]) -> T | None:
@@ -136,6 +147,10 @@ class Message:
         fields: dict[str, object] = {**self._header, OWED: owed, _OWED_IN: self.row.queue}
         if self._expires_at:
             fields[_EXPIRES_AT] = self._expires_at
+        if EXPECTED in self._header:
+            by_queue = self._subscribers.by_queue
+            subscribed = by_queue.keys() & self._expected()
+            fields[_SUBSCRIBED] = {it: by_queue[it].held_until for it in owed if it in subscribed}
         options = op.ChangeOptions(job_header=json.encode(fields), log=log)
         err = _WAITS if log or self._is_copied else _WAITS_UNCOPIED
         return plain_parking(self.row, park_ms)._replace(err=err, options=options)
@@ -148,7 +163,7 @@ class Message:
             log = NO_SUBSCRIBER.encode()
         header = None
         if OWED in self._header:
-            names = [name for name in self._header if name not in (OWED, _OWED_IN, _EXPIRES_AT)]
+            names = [name for name in self._header if name not in _PARKING_FIELDS]
             header = json.encode({name: self._header[name] for name in names})
         options = op.ChangeOptions(completes=True, job_header=header, log=log)
         keep_ms = KEYED_KEEP_MS if key_of(row.optional) else 0

@@ -8,6 +8,7 @@ from tests.support.in_process.topics import MAIL, PAID, POINTS, topic_node
 
 from raftq.wire.durations import HOUR_MS
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.topics.backlog import SCAN_S
 from raftq_cluster.service.topics.janitor import INTERVAL_S
 from raftq_cluster.service.topics.stored import HOLD_MS, NAMESPACE
 
@@ -66,12 +67,31 @@ async def test_expired_hold_is_deleted(node):
     ]
 
 
-async def test_unsubscribe_with_drop_messages_ends_hold(node):
+@pytest.mark.parametrize("expected", [[], [MAIL, POINTS]])
+async def test_unsubscribe_with_drop_messages_ends_hold(node, expected):
     await unsubscribe(node)
-    await node.publish(7)
+    await node.publish(7, job_header={"expected": expected})
     assert await unsubscribe(node, drop_messages=True)
     await node.after(2_000)
     assert await node.tasks(PAID) == await node.tasks(MAIL) == []
+
+
+async def test_unsubscribe_drops_messages_that_expect_a_full_subscriber(node):
+    await node.ask("configure", pattern=MAIL, max_tasks=1)
+    await node.publish(1, 2, job_header={"expected": [MAIL]})
+    await unsubscribe(node, drop_messages=True)
+    await node.after(3_000)
+    assert (await node.tasks(PAID), len(await node.tasks(MAIL))) == ([], 1)
+
+
+async def test_message_waits_for_expected_subscriber_after_its_hold_has_expired(node):
+    await unsubscribe(node)
+    await node.after(HOLD_MS - 1_000)
+    await node.publish(7, job_header={"expected": [MAIL]})
+    await node.after(HOUR_MS // 2)
+    await node.subscribe(MAIL, in_code=True)
+    await asyncio.sleep(SCAN_S + 3)
+    assert await node.values(MAIL) == [7]
 
 
 async def test_unsubscribe_ends_explicit_subscription_at_once(node):
