@@ -93,7 +93,8 @@ def worker_of(
     control.release = next(filter(None, [app_state(app).release for app in apps]), "")
     is_partial = only is not None
     limits = _limits_of(apps, served, is_partial=is_partial)
-    deploy_sync = DeploySync(served, limits, pools, is_partial=is_partial)
+    unselected = _functions_of(apps).keys() - served.keys() if is_partial else None
+    deploy_sync = DeploySync(served, limits, pools, unselected=unselected)
     running_pools = {spec_of(function).config.pool for _, function in runnable}
 
     async def load_and_store(client: AsyncClient) -> None:

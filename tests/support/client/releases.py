@@ -74,6 +74,7 @@ class Fleet:
         self.client = Connection(service).async_client()
         self.processes: list[Process] = []
         self.published = 0
+        self.skipped_ms = 0  # with ``fleet_in_memory``, how far the node's clock is ahead
         self.jobs = defaultdict[str, dict[int, set[str]]](lambda: defaultdict(set))
 
     def release(self, module: str = "shop", **functions: dict[str, Any]) -> raftq.App:
@@ -134,11 +135,17 @@ async def fleet_on(service: Any) -> AsyncIterator[Fleet]:
 async def fleet_in_memory(
     log_format: int | None = None, limits: Limits | None = None
 ) -> AsyncIterator[Fleet]:
-    backend = MemoryBackend(SYSTEM_CLOCK.time_ms)
+    started: list[Fleet] = []
+
+    def time_ms() -> int:
+        return SYSTEM_CLOCK.time_ms() + sum(fleet.skipped_ms for fleet in started)
+
+    backend = MemoryBackend(time_ms)
     if log_format is not None:
         backend._machine.rules = log_format
     async with (
-        running(SYSTEM_CLOCK.time_ms, limits=limits, memory=lambda: backend) as node,
+        running(time_ms, limits=limits, memory=lambda: backend) as node,
         fleet_on(node.service) as fleet,
     ):
+        started.append(fleet)
         yield fleet

@@ -35,6 +35,8 @@ from raftq.jobs.deploys.records import Current, Currents, Records
 from raftq.jobs.deploys.subscriptions import (
     declare_subscriptions,
     keep_messages,
+    missing_subscribers,
+    unsubscribe_abandoned,
     unsubscribe_deleted,
 )
 from raftq.jobs.history import warn_about_retention
@@ -48,6 +50,9 @@ from raftq.wire.names import FUNCTIONS_SUFFIX
 
 # How often a worker compares its code with the function records that are stored in the cluster.
 CHECK_INTERVAL_S: Final = 60.0
+SWEEP_INTERVAL_S: Final = (
+    3_600.0  # how often it looks for abandoned subscriptions while no code changes
+)
 SHARING_FORMAT: Final = 2  # the log format of the node's features ``SHARED_LIMITS`` and ``TOPICS``
 
 _log: Final = logging.getLogger("raftq.worker")
@@ -60,7 +65,7 @@ class DeploySync:
         functions: the functions to declare, by queue.
         limits: the shared limits to declare.
         pools: the pools that the worker runs.
-        is_partial: whether the worker's apps may have further functions, which it must leave alone.
+        unselected: the queues of the further functions in its apps, which it must leave alone; None without ``only``.
     """
 
     def __init__(
@@ -69,10 +74,12 @@ class DeploySync:
         limits: Iterable[Limit],
         pools: Collection[str],
         *,
-        is_partial: bool,
+        unselected: Collection[str] | None,
     ) -> None:
         self._functions = functions
-        self._programs = {} if is_partial else _programs_of(functions.values(), pools)
+        self._programs = _programs_of(functions.values(), pools) if unselected is None else {}
+        self._names = _names_by_path(functions, unselected or ())
+        self._sweep_at_s = 0.0
         self._declarations = list(map(declaration_of_limit, limits))
         for function in functions.values():
             config = spec_of(function).config
@@ -231,10 +238,20 @@ class DeploySync:
         await self._write_subscriptions(client, current)
         if self._needs_full_check:
             await keep_messages(client, self._functions_of(outdated))
-            for namespace, program in self._programs.items():
-                await unsubscribe_deleted(client, self._live[namespace], program)
+        if self._needs_full_check or client.clock.monotonic() >= self._sweep_at_s:
+            await self._sweep_subscriptions(client)
         self._current_queues = {declaration.queue for declaration in current}
         self._needs_full_check = False
+
+    async def _sweep_subscriptions(self, client: AsyncClient) -> None:
+        """End the subscriptions of functions that this code lacks, if they are deleted or abandoned."""
+        for path, names in self._names.items():
+            if missing := await missing_subscribers(client, path, names):
+                namespace = path + FUNCTIONS_SUFFIX
+                if self._needs_full_check and (program := self._programs.get(namespace)):
+                    await unsubscribe_deleted(client, missing, self._live[namespace], program)
+                await unsubscribe_abandoned(client, missing, path)
+        self._sweep_at_s = client.clock.monotonic() + SWEEP_INTERVAL_S
 
     async def _write_settings(self, client: AsyncClient, current: Currents) -> None:
         """Write the queue settings of the current declarations where needed.
@@ -332,6 +349,22 @@ def _programs_of(functions: Iterable[JobDefinition], pools: Collection[str]) -> 
     for function in functions:
         grouped[namespace_of(function.queue)].append(function)
     return {namespace: Program(found, pools) for namespace, found in grouped.items()}
+
+
+def _names_by_path(
+    functions: Mapping[str, JobDefinition], unselected: Iterable[str]
+) -> dict[str, set[str]]:
+    """Return the names of all functions at each path at which the worker implements one."""
+    names = {
+        queue.rpartition("/")[0]: set[str]()
+        for queue, function in functions.items()
+        if not spec_of(function).config.is_external
+    }
+    for queue in (*functions, *unselected):
+        path, _, name = queue.rpartition("/")
+        if path in names:
+            names[path].add(name)
+    return names
 
 
 def _needs_limits(declaration: Declaration) -> bool:

@@ -1,7 +1,7 @@
 """Tell a subscriber that was deleted from a program from the subscriber of another program with the same path. Pure.
 
 If the other program's workers are down, both look the same: no running code declares the function. So a subscriber's
-record describes its program. In doubt, the subscription stays, and ``raftq check`` reports the copies that pile up.
+record describes its origin. In doubt, the subscription stays until it is abandoned (``subscriptions``).
 """
 
 from collections.abc import Collection, Iterable
@@ -17,12 +17,10 @@ MAX_NAMES: Final = 20
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscriber's module, the pools whose workers have declared it, and some names from its program."""
+    """The pools whose workers have declared a subscriber, and some of the functions in its module."""
 
-    module: str
     pools: tuple[str, ...]
     functions: tuple[str, ...]
-    modules: tuple[str, ...]
 
     def after(self, old: "Origin | None") -> "Origin":
         """Return this origin, with the pools of the stored one."""
@@ -34,7 +32,6 @@ class Program:
     """All functions that a worker's code declares under one path, and the pools that the worker runs."""
 
     def __init__(self, functions: Collection[JobDefinition], pools: Iterable[str]) -> None:
-        self.names = {function.name for function in functions}
         self._module_of = {
             function.name: str(function.__module__)
             for function in functions
@@ -47,22 +44,17 @@ class Program:
         config = spec_of(function).config
         if not config.topics or config.is_external:
             return None
-        return Origin(
-            module=self._module_of[function.name],
-            pools=tuple(self._pools),
-            functions=tuple(sorted(self._module_of)[:MAX_NAMES]),
-            modules=tuple(sorted(set(self._module_of.values()))[:MAX_NAMES]),
-        )
+        own = self._module_of[function.name]
+        names = sorted(name for name, module in self._module_of.items() if module == own)
+        return Origin(pools=tuple(self._pools), functions=tuple(names[:MAX_NAMES]))
 
     def has_deleted(self, origin: Origin) -> bool:
         """Return whether this is another release of the program that had a subscriber, which this one lacks.
 
-        Two releases have a function in common. So have two programs that import the same library, but each of those
-        has a module of its own. A pool that has never declared the subscriber may be deployed separately.
+        Only a function of the subscriber's own module shows that. Two programs can import the same library, and their
+        modules can have equal names. A pool that has never declared the subscriber may be deployed separately.
         """
-        modules = set(self._module_of.values())
-        return (
-            not self._pools.isdisjoint(origin.pools)
-            and not self._module_of.keys().isdisjoint(origin.functions)
-            and (origin.module in modules or modules <= set(origin.modules))
+        return not (
+            self._pools.isdisjoint(origin.pools)
+            or self._module_of.keys().isdisjoint(origin.functions)
         )

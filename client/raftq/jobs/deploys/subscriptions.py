@@ -10,16 +10,17 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import PermissionDenied
+from raftq.errors import PermissionDenied, TooLarge
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.deploys.live_code import LiveCode
 from raftq.jobs.deploys.origins import Program
 from raftq.jobs.deploys.records import read_records, record_in
 from raftq.safe_text.command_line import command_line
-from raftq.wire.names import FUNCTIONS_SUFFIX
+from raftq.wire.durations import DAY_MS
 from raftq.wire.subscriptions import Subscription
 
 HOLDING_FORMAT: Final = 3  # the log format of the node's feature ``HELD_SUBSCRIPTIONS``
+ABANDONED_MS: Final = 7 * DAY_MS  # as long as the nodes keep a schedule that no worker declares
 
 _log: Final = logging.getLogger("raftq.worker")
 
@@ -79,28 +80,62 @@ async def keep_messages(client: AsyncClient, functions: Collection[JobDefinition
             await client.subscriptions.add(topic, queue, in_code=True, held=held)
 
 
-async def unsubscribe_deleted(client: AsyncClient, live: LiveCode, program: Program) -> None:
+async def missing_subscribers(
+    client: AsyncClient, path: str, names: Collection[str]
+) -> list[Subscription]:
+    """Return the subscriptions that code has made for functions at a path, except for the functions ``names``."""
+    return [
+        subscription
+        for subscription in await _list(client, [path])
+        if subscription.in_code
+        and subscription.queue.rpartition("/")[0] == path
+        and _name_of(subscription) not in names
+    ]
+
+
+async def unsubscribe_deleted(
+    client: AsyncClient, missing: Collection[Subscription], live: LiveCode, program: Program
+) -> None:
     """End the subscriptions of the functions that were deleted from a program, unless running code still has them."""
-    path = live.namespace.removesuffix(FUNCTIONS_SUFFIX)
-    missing: list[tuple[str, Subscription]] = []
-    for subscription in await _list(client, [path]):
-        parent, _, name = subscription.queue.rpartition("/")
-        if subscription.in_code and parent == path and name not in program.names:
-            missing.append((name, subscription))
-    if not missing:
-        return
     with suppress(PermissionDenied):
-        docs = await read_records(client, live.namespace, [name for name, _ in missing])
+        docs = await read_records(client, live.namespace, [*map(_name_of, missing)])
         running = {
             key
             for code in await live.running(client)
             for key, declared in code.items()
             if declared.implemented
         }
-        for name, subscription in missing:
+        for subscription in missing:
+            name = _name_of(subscription)
             origin = record_in(docs.get(name)).origin
             if name not in running and origin is not None and program.has_deleted(origin):
                 await _end(client, subscription)
+
+
+async def unsubscribe_abandoned(
+    client: AsyncClient, missing: Collection[Subscription], path: str
+) -> None:
+    """End the subscriptions of the functions that have no worker, and a copy that has waited for a week.
+
+    This bounds the copies of a deleted function about which :func:`unsubscribe_deleted` is in doubt.
+    """
+    with suppress(PermissionDenied, TooLarge):
+        before_ms = await client.time() - ABANDONED_MS
+        abandoned = {
+            queue.name
+            for queue in await client.queues(f"{path}/")
+            if queue.claimable and (queue.oldest_ready_at or before_ms) < before_ms
+        }
+        if abandoned:
+            workers = await client.diagnostics.workers()
+            abandoned -= {queue for worker in workers for queue in worker.queues}
+        for subscription in missing:
+            if subscription.queue in abandoned:
+                await _end(client, subscription)
+
+
+def _name_of(subscription: Subscription) -> str:
+    return subscription.queue.rpartition("/")[2]
 
 
 async def _end(client: AsyncClient, subscription: Subscription) -> None:

@@ -1,6 +1,6 @@
 """Report messages of topics that cannot be delivered, and subscriptions that nobody seems to need any more.
 
-A subscription never lapses, because that would lose messages while its workers are merely down. A person must end it.
+Nodes end no active subscription, because that would lose messages while its workers are merely down.
 """
 
 from collections import defaultdict

@@ -10,6 +10,8 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
 MAIL = {"mail": {"on": PAID}}
 COMMON = {"cleanup": {"module": "common"}}
+HOUR_S = 3_600
+WEEK_S = 7 * 24 * HOUR_S
 
 
 @pytest_asyncio.fixture
@@ -23,7 +25,7 @@ async def fleet():
     [
         (MAIL | {"sync": {}}, {"sync": {}}),
         (MAIL | {"sync": {}}, {"sync": {}, "other": {"module": "other"}}),
-        (MAIL | COMMON, COMMON),
+        (MAIL | {"sync": {}}, {"sync": {"module": "renamed"}}),
     ],
 )
 async def test_deleted_subscriber_gets_its_messages_only_after_rollback(fleet, old, new):
@@ -46,6 +48,8 @@ async def test_deleted_subscriber_gets_its_messages_only_after_rollback(fleet, o
     [
         pytest.param(MAIL | {"a": {}}, "shop", {"b": {}}, {}, id="another program"),
         pytest.param(MAIL | COMMON, "billing", {"b": {}} | COMMON, {}, id="the same library"),
+        pytest.param(MAIL | COMMON, "shop", COMMON, {}, id="only the library"),
+        pytest.param(MAIL | COMMON, "shop", {"b": {}} | COMMON, {}, id="equal module names"),
         pytest.param(MAIL | {"a": {}}, "shop", {"a": {}}, {"only": ["a"]}, id="only"),
         pytest.param(
             MAIL | {"a": {}}, "shop", {"mail": {"external": True}, "a": {}}, {}, id="stub"
@@ -78,4 +82,63 @@ async def test_deleted_function_keeps_subscription_of_operator(fleet):
     await (await fleet.start(fleet.release(**MAIL, sync={}))).stop()
     await fleet.start(fleet.release(sync={}))
     await asyncio.sleep(TAKEOVER_S)
+    assert await fleet.subscribers() == ["mail"]
+
+
+async def leave_copy_for(fleet, seconds):
+    """Subscribe ``mail``, and let one of its copies wait without any worker."""
+    await (await fleet.start(fleet.release(**MAIL, **COMMON))).stop()
+    await fleet.publish_for(1)
+    fleet.skipped_ms += seconds * 1_000
+
+
+@pytest.mark.parametrize(
+    ("new", "options"),
+    [
+        pytest.param({"send": {"on": PAID}}, {}, id="renamed"),
+        pytest.param(COMMON, {}, id="module deleted"),
+        pytest.param(COMMON, {"only": ["cleanup"]}, id="only"),
+    ],
+)
+async def test_subscriber_that_may_be_deleted_is_held_once_a_copy_has_waited_for_a_week(
+    fleet, new, options
+):
+    await leave_copy_for(fleet, WEEK_S - HOUR_S // 2)
+    await fleet.start(fleet.release(**new), **options)
+    await asyncio.sleep(130)
+    assert "mail" in await fleet.subscribers()
+    await asyncio.sleep(HOUR_S)
+    await fleet.publish_for(3)
+    assert len(await fleet.client.tasks("/shop/mail")) == 1
+    await fleet.start(fleet.release(**MAIL))
+    await asyncio.sleep(TAKEOVER_S)
+    assert fleet.missed("mail") == []
+
+
+@pytest.mark.parametrize(
+    ("functions", "options"),
+    [
+        pytest.param(MAIL | COMMON, {"only": ["cleanup"]}, id="not selected"),
+        pytest.param({"mail": {"external": True}} | COMMON, {}, id="stub"),
+    ],
+)
+async def test_subscriber_in_the_code_keeps_subscription_after_a_week(fleet, functions, options):
+    await leave_copy_for(fleet, WEEK_S + HOUR_S)
+    await fleet.start(fleet.release(**functions), **options)
+    assert await fleet.subscribers() == ["mail"]
+
+
+async def test_paused_subscriber_keeps_subscription_after_a_week(fleet):
+    await fleet.client.configure("/shop/mail", paused=True)
+    await leave_copy_for(fleet, WEEK_S + HOUR_S)
+    await fleet.start(fleet.release(**COMMON))
+    assert await fleet.subscribers() == ["mail"]
+
+
+async def test_subscriber_that_is_a_week_behind_keeps_subscription_between_its_workers(fleet):
+    await leave_copy_for(fleet, WEEK_S + HOUR_S)
+    await fleet.client.configure("/shop/mail", paused=True)
+    await (await fleet.start(fleet.release(**MAIL))).stop()
+    await fleet.client.configure("/shop/mail", paused=False)
+    await fleet.start(fleet.release(**COMMON))
     assert await fleet.subscribers() == ["mail"]
