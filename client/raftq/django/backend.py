@@ -36,6 +36,7 @@ from raftq.django import enqueuing
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import JobFunction, current_job
 from raftq.jobs.definition import (
+    JobDefinition,
     RunningJob,
     active_run,
     app_state,
@@ -48,6 +49,7 @@ from raftq.jobs.functions import enqueue_prepared, prepare
 from raftq.jobs.handler import around_async, is_async_middleware
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.json_types import decode_custom
+from raftq.model.tasks import Task as StoredJob
 from raftq.model.values import dict_without_equal_keys
 from raftq.wire.job_header import decode_header
 from raftq.wire.jobs import FUNCTION_HEADER
@@ -295,6 +297,8 @@ class RaftqBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Return the state of a task, by the id that ``enqueue`` returned.
 
+        A task that has finished in a full store has its result, but empty ``args`` and ``kwargs``.
+
         Raises:
             TaskResultDoesNotExist: there is no such task, or its result is no longer kept.
             TypeError: this code does not have the task.
@@ -309,23 +313,33 @@ class RaftqBackend(BaseTaskBackend):
         state = stored_job.state
         status = _STATUSES.get(state, TaskResultStatus.READY)
         error_text = _CANCELLED if state == "cancelled" else stored_job.err
-        header = decode_header(stored_job.job_header)
-        runs = list(header.runs)
+        runs = list(decode_header(stored_job.job_header).runs)
         if state == "running" and not runs:  # the worker has not written the run yet
             runs = [(stored_job.modified, stored_job.claimant)]
-        positional, _keyword_only = spec_of(function).arguments.decode(
-            stored_job.value, decode_custom, header
-        )
-        reference, args, kwargs = positional  # the parameters of ``_run``
         return self._build_result(
             stored_job.id,
-            (reference, args, kwargs),
+            self._arguments_of(stored_job, function),
             runs=runs,
             returned=stored_job.result.get("value"),
             status=status,
             finished_at=_to_datetime(stored_job.modified) if status in _FINAL_STATUSES else None,
             errors=[_parse_error(error_text)] if error_text else [],
         )
+
+    def _arguments_of(self, stored_job: StoredJob, function: JobDefinition) -> _Arguments:
+        if stored_job.pruned:
+            reference = TaskReference(
+                path=stored_job.headers.get(FUNCTION_HEADER, ""),
+                enqueued_at=_to_datetime(stored_job.created),
+                priority=stored_job.priority,
+                queue_name=function.queue.removeprefix(f"{self.app.path}/"),
+            )
+            return reference, [], {}
+        positional, _keyword_only = spec_of(function).arguments.decode(
+            stored_job.value, decode_custom, decode_header(stored_job.job_header)
+        )
+        reference, args, kwargs = positional  # the parameters of ``_run``
+        return reference, args, kwargs
 
     def _run(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Run a task. This is the job's function, so the names of its parameters are stored in each job."""
