@@ -92,9 +92,9 @@ class Slots:
     def stall(self, run: TaskRun) -> None:
         """Lend the slot of a run whose commit waits for room. Release the tasks of its queue that have not started."""
         queue = self.stalled[self.runs[run]] = run.lease.task.queue
-        for slot in list(self._not_started):
-            if next(iter(slot.runs)).lease.task.queue == queue:
-                self._release(slot)
+        self._release(
+            [slot for slot in self._not_started if next(iter(slot.runs)).lease.task.queue == queue]
+        )
         self._begin_runs()
         self.notify()
 
@@ -115,12 +115,13 @@ class Slots:
 
     def release_unstarted(self) -> None:
         """Release the tasks that wait for a slot, because the worker stops."""
-        while self._not_started:
-            self._release(self._not_started[0])
+        self._release(list(self._not_started))
 
-    def _release(self, slot: _Slot) -> None:
-        self._not_started.remove(slot)
-        for run in list(slot.runs):
+    def _release(self, slots: Sequence[_Slot]) -> None:
+        # Remove them all first. A run that has lost its lease ends at once, which would start the next that waits.
+        for slot in slots:
+            self._not_started.remove(slot)
+        for run in [run for slot in slots for run in slot.runs]:
             run.release_unstarted()
 
     def abandon(self) -> None:

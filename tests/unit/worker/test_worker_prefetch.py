@@ -9,7 +9,7 @@ from tests.support.client.workers import serving
 from tests.support.in_process import text_node
 from tests.support.waiting import until
 
-from raftq import App, AsyncClient, Insert, Task, Worker
+from raftq import App, AsyncClient, Insert, Modification, Task, Worker
 from raftq.model.tasks import Modified
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.text import _Connection
@@ -114,6 +114,44 @@ async def test_prefetched_task_does_not_start_if_lost(
             may_commit.set()
             await until(lambda: worker.stats.done == worker.stats.lost == slots)
     assert len(began) == slots
+
+
+@pytest.mark.asyncio
+async def test_lost_prefetched_tasks_do_not_stop_worker_whose_commits_find_no_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = ManualClock()
+    queue = MemoryQueue(clock=clock)
+    may_commit = asyncio.Event()
+
+    async def forward(_task: Task) -> Modification:
+        return Modification(inserts=[Insert("full")])
+
+    async with queue.async_client("me") as client, queue.async_client("me") as other:
+        modify = client.modify
+
+        async def modify_later(**parts: Any) -> Modified:
+            await may_commit.wait()
+            return await modify(**parts)
+
+        monkeypatch.setattr(client, "modify", modify_later)
+        await other.configure("full", max_tasks=1)
+        await other.put("full")
+        await other.put_many(Insert("q") for _ in range(4))
+        worker = Worker(client, "q", handler=forward, concurrency=2)
+        async with serving(worker):
+            await until(lambda: worker.stats.claimed == 4)
+            waiting = [
+                run.lease for run in control_of(worker).active_runs if run.phase == "unstarted"
+            ]
+            await other.modify(deletes=[lease.task for lease in waiting])
+            await clock.advance(20_000)
+            await until(lambda: all(lease.end_reason == "lost" for lease in waiting))
+            may_commit.set()
+            await until(lambda: worker.stats.lost == 2)
+            await other.configure("full", max_tasks=3)
+            await clock.advance(20_000)
+    assert worker.stats.done == 2
 
 
 @pytest.mark.asyncio
