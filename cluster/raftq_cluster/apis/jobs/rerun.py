@@ -130,22 +130,24 @@ async def _source_and_insert(
     selected = await _record_at(call, client, id_, request.record) if request.record else None
     _, listing = await call(client, "tasks", wire.TasksRequest(id=[id_]))
     task: wire.Task | None = next(iter(listing.tasks), None)
-    # A kept task is preferred to its own record, because it has its key and its whole arguments.
-    if (
-        task
-        and is_done_queue(task.queue)
-        and not task.pruned
-        and (selected is None or selected.ended == task.modified)
-    ):
-        return task, await compute(client, len(task.job_header or b""), lambda: _like_task(task))
-    if selected is not None:
-        return selected, _like_record(selected)
-    for record in (await call(client, "search_history", SearchRequest(id=id_, limit=1)))[1].records:
-        return record, _like_record(record)
+    kept = task if task and is_done_queue(task.queue) else None
+    if kept and selected and selected.ended != kept.modified:
+        kept = None  # the record is of an earlier run
+    # A kept task is preferred to its own record, because it has its whole arguments.
+    if kept and not kept.pruned:
+        insert = await compute(client, len(kept.job_header or b""), lambda: _like_task(kept))
+        return kept, _with_key_of(kept, insert)
+    if record := selected or await _latest_record(call, client, id_):
+        return record, _with_key_of(kept, _like_record(record))
     if task is not None:
         why = api.PRUNED if task.pruned else f"it is {task.state}"
         raise _cannot_run(id_, f"{why}, and the history has no record of it")
     raise Refusal("task_not_found", f"there is no task {id_}, and no record of it in the history")
+
+
+async def _latest_record(call: Call, client: ServiceApi, id_: str) -> Record | None:
+    _, page = await call(client, "search_history", SearchRequest(id=id_, limit=1))
+    return next(iter(page.records), None)
 
 
 async def _record_at(call: Call, client: ServiceApi, id_: str, cursor: str) -> Record:
@@ -180,9 +182,12 @@ def _like_task(task: wire.Task) -> wire.Insert:
         raise _cannot_run(task.id, f"{task.queue} belongs to no function")
     if raw_header(task.job_header or b"").jobs:
         raise _cannot_run(task.id, _HAS_JOBS)
-    if task.key and not task.replaced:
-        insert.key = task.key
-        insert.if_key_exists = "replace"
+    return insert
+
+
+def _with_key_of(kept: wire.Task | None, insert: wire.Insert) -> wire.Insert:
+    if kept and kept.key and not kept.replaced:
+        return replace(insert, key=kept.key, if_key_exists="replace")
     return insert
 
 

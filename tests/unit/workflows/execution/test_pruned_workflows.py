@@ -44,6 +44,16 @@ def test_job_that_finishes_in_a_full_store_keeps_only_its_key_and_result(app, jo
         app.client.modify(changes=[task.change(queue=order.queue, delay=0)])
 
 
+def test_rerun_of_a_pruned_job_takes_over_its_key(app, jobs, order):
+    handle = order.options(key="7").enqueue(NOTE)
+    limits = jobs.queue._node._service.limits
+    fill_store(app, jobs)
+    jobs.advance()
+    jobs.queue._node._service.limits = limits
+    task = app.client.task(app.client.jobs.rerun(handle.id))
+    assert (task.key, task.value) == ("7", {"note": NOTE})
+
+
 def test_job_that_finishes_in_a_store_with_room_keeps_everything(app, jobs, order):
     handle = order.enqueue(NOTE)
     node = jobs.queue._node
