@@ -12,6 +12,9 @@ because the older tasks of their queue would only be refused.
 A leading run that only waits, for a timer or for a worker, must not stop the others. So they can take the lead from it,
 with a write that needs at most an eighth more than their level. That bound keeps waiting runs from filling the reserve.
 
+The leading runs of all prefixes share a store's reserve, and could all stop halfway in it. So the first that needs its
+last eighth takes the lead from the others. While it leads, they can take theirs back only below that eighth.
+
 The lead guarantees progress, but for only one run at a time. To keep many runs going, the shared half is not spent on
 tasks that would only wait: inserts into a queue that has a backlog get the lowest level.
 
@@ -19,15 +22,25 @@ A job that finishes in a full store keeps only its key and its result; see ``han
 """
 
 from collections.abc import Container, Sequence
+from copy import copy
 from typing import Final, NamedTuple
 
 from raftq.wire.names import is_topic, prefix_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields, is_suspended, leads_of
 from raftq_cluster.core.handlers.guards import ceilings, pruning
-from raftq_cluster.core.handlers.guards.growth import BEGIN, CONTINUE, END, NEW, UNDO, growth_of
+from raftq_cluster.core.handlers.guards.growth import (
+    BEGIN,
+    CONTINUE,
+    END,
+    NEW,
+    UNDO,
+    Growth,
+    growth_of,
+)
 from raftq_cluster.core.handlers.workflows import inbox
 from raftq_cluster.core.outcomes import STORE_FULL, Modified, Refused
+from raftq_cluster.core.request_header import Ceilings
 from raftq_cluster.core.rules import FULL_STORE_DRAINS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import PRIORITY
@@ -49,12 +62,14 @@ class Admission(NamedTuple):
         pruned: the ids of the jobs that it finishes in a full store.
         leads: if the modification belongs to a leading run, the mark of that run.
         new_leader: the task that takes the lead with this modification.
+        leads_alone: whether the runs of other prefixes lose their lead.
     """
 
     refusal: Refused | None
     pruned: Sequence[str] = ()
     leads: str = ""
     new_leader: Task | None = None
+    leads_alone: bool = False
 
 
 def admission(
@@ -74,16 +89,28 @@ def admission(
     if leads:
         growth.level = max(growth.level, END)
     refusal = ceilings.refusal(state, operation, growth)
-    if leads or not (refusal and refusal.code == STORE_FULL and _may_lead(growth.level, writers)):
-        return Admission(refusal, pruned, leads)
+    if leads:
+        return Admission(refusal, pruned, leads, leads_alone=_needs_last_eighth(operation, growth))
+    if not (refusal and refusal.code == STORE_FULL and _may_lead(growth.level, writers)):
+        return Admission(refusal, pruned)
 
     (task,) = writers
     leads = f"/{prefix_of(task.queue.name)}"
     previous = state.leading_runs.get(leads, {})
     if any(_is_advancing(state, member) for member in previous.values()):
         return Admission(refusal)
+    if state.leading_runs and _needs_last_eighth(operation, growth):
+        return Admission(refusal)
     growth.level = growth.level + 1 if previous else END
     return Admission(ceilings.refusal(state, operation, growth), pruned, leads, task)
+
+
+def _needs_last_eighth(operation: op.Modify, growth: Growth) -> bool:
+    """Return whether a modification reaches the last eighth that a leading run has of a store-wide limit's headroom."""
+    below = copy(growth)
+    below.level = END - 1
+    limits = (op.header_of(operation).ceilings or Ceilings()).limits
+    return ceilings.exceeded(below, Ceilings(limits=limits), is_operator=True) is not None
 
 
 def _writers(state: State, operation: op.Modify) -> list[Task]:
@@ -145,9 +172,11 @@ def commit(state: State, admitted: Admission, outcome: Modified) -> None:
     pruning.prune(state, admitted.pruned)
     if not admitted.leads:
         return
+    if admitted.leads_alone:
+        for mark in sorted(state.leading_runs.keys() - {admitted.leads}):
+            _end_lead(state, mark)
     if (leader := admitted.new_leader) is not None:
-        for member in list(state.leading_runs.get(admitted.leads, {}).values()):
-            contents.set_fields(state, member, leads="")
+        _end_lead(state, admitted.leads)
         if state.tasks.get(leader.id) is leader:
             contents.set_fields(state, leader, leads=admitted.leads)
     for row in outcome.inserted:
@@ -157,3 +186,8 @@ def commit(state: State, admitted: Admission, outcome: Modified) -> None:
             # Only jobs may overtake, and only in their default order, which promises none among equal priorities.
             if task.queue.order.name == PRIORITY and state.is_active_job(task):
                 placement.reorder(state, task, _FIRST_PLACE, task.seq)
+
+
+def _end_lead(state: State, mark: str) -> None:
+    for member in list(state.leading_runs.get(mark, {}).values()):
+        contents.set_fields(state, member, leads="")

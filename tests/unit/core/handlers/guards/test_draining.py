@@ -71,6 +71,19 @@ def test_each_prefix_has_its_own_lead() -> None:
     assert fits(table, CONTINUE, *follow_up(running(table, "/blog/job"), "a", "/blog/next"))
 
 
+def test_only_one_leading_run_gets_the_last_eighth_of_the_reserve() -> None:
+    table = with_other_leader()
+    assert fits(table, CONTINUE, *follow_up(running(table, "/blog/job"), "a", "/blog/next"))
+    assert not fits(table, END - 1, *follow_up(running(table, "/wiki/job"), "w", "/wiki/next"))
+    parts = follow_up(table.claim_one("/blog/next"), "aa", "/blog/next")
+    assert fits(table, END - 1, *parts, op.Insert("/blog/next", "ab"))
+    assert leaders(table) == {"aa", "ab"}
+    parts = [*follow_up(table.claim_one("/app/other"), "b"), op.Insert(NEXT, "c")]
+    assert not fits(table, END - 1, *parts)
+    table.accepted(deleting(table.task("aa")), deleting(table.task("ab")))
+    assert fits(table, END - 1, *parts)
+
+
 def test_lead_is_not_inherited_once_the_store_has_room() -> None:
     table = with_other_leader()
     assert fits(table, -1, *follow_up(table.claim_one("/app/other"), "a"))
