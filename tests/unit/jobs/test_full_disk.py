@@ -193,6 +193,7 @@ def test_steps_whose_results_a_full_disk_refuses_use_an_attempt(app, jobs, disk,
     @app.workflow(attempts=1)
     async def order(flow) -> None:
         await flow.step(render)
+        await flow.sleep(1)  # finishing would free the space
 
     handle = order.enqueue()
     jobs.advance("3m")
@@ -220,6 +221,7 @@ def test_workflow_does_not_catch_the_refusal_of_a_result(app, jobs, disk, runs):
         except Exception:  # noqa: BLE001 - as in an application
             runs.append("except")
             return "refunded"
+        await flow.sleep(1)  # finishing would free the space
         return "paid"
 
     handle = order.enqueue()

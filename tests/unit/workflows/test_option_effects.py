@@ -204,7 +204,7 @@ def test_option_takes_effect_or_raises(row, way, monkeypatch):
     case = Case(place, name, value, way)
     monkeypatch.setattr("raftq.jobs.functions.is_in_memory", lambda _app: False)
     monkeypatch.setattr(
-        "raftq.jobs.functions.insert_in_transaction",
+        "raftq.jobs.functions.insert_job",
         lambda connection, *_, **__: case.connections.append(connection),
     )
     with InMemoryApp(case.app, now=NOW) as jobs:

@@ -415,9 +415,10 @@ async def test_network_rejects_plaintext_on_tls_port(nodes, ca):
 
 async def test_start_reports_unusable_certificate(ca, tmp_path):
     good = ca.certify("n1")
-    for bad in (good._replace(key=tmp_path / "no"), good._replace(ca=good.key)):
+    for flag, path in (("key", tmp_path / "no"), ("ca", good.key)):
+        bad = good._replace(**{flag: path})
         network = PeerNetwork(("127.0.0.1", 0), tls=bad, random=random.random)
-        with pytest.raises(StartError, match=r"--peer-(cert|ca)"):
+        with pytest.raises(StartError, match=f"--peer-{flag}"):
             await network.start(Owner("n1"))
 
 
