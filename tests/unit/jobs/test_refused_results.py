@@ -123,3 +123,25 @@ async def test_commit_that_waits_for_room_lends_its_slot_to_the_queue_that_makes
         worker.stop_now()
         await clock.advance(30_000)  # for a commit that still waits
     assert (runs, await client.queues()) == ([0, 1, 2, 3, 4], [])
+
+
+async def test_commit_that_waits_for_room_keeps_its_slot_for_on_dependency(client, clock):
+    runs = []
+
+    async def handle(task) -> raftq.Modification:
+        runs.append(task.queue)
+        return raftq.Modification(inserts=[raftq.Insert("/full", 1)])
+
+    await client.configure("/full", max_tasks=1)
+    await client.put_many(
+        [raftq.Insert("/full", 0), raftq.Insert("/a", 0), raftq.Insert("/b", 0, delay="1s")]
+    )
+    worker = raftq.Worker(
+        client, "/a", "/b", handler=handle, on_dependency=lambda _task, _error: None
+    )
+    async with serving(worker):
+        await clock.advance(5_000)
+        before_timeout = list(runs)
+        worker.stop_now()
+        await clock.advance(30_000)  # for a commit that still waits
+    assert before_timeout == ["/a"]
