@@ -65,13 +65,13 @@ async def test_rerun_to_subscriber_is_applied_once_even_after_its_key_has_expire
         await node.after(86_400_000)
         await asyncio.sleep(1)
         later = await node.ask("rerun", **request)
-        assert [reply.is_duplicate for reply in (first, while_waiting, later)] == [
+        assert [reply.duplicate for reply in (first, while_waiting, later)] == [
             False,
             True,
             True,
         ]
         assert not await node.tasks(MAIL)
-        assert not (await node.ask("rerun", **request | {"idempotency_key": "again"})).is_duplicate
+        assert not (await node.ask("rerun", **request | {"idempotency_key": "again"})).duplicate
 
 
 async def test_rerun_to_full_subscriber_can_be_repeated():

@@ -198,7 +198,7 @@ class _Replay:
             if len(self._refusals) < MAX_DETAILS:
                 self._refusals.append(str(error))
         else:
-            self.outcomes["skipped" if reply.is_duplicate else "replayed"] += 1
+            self.outcomes["skipped" if reply.duplicate else "replayed"] += 1
 
     def report(self) -> None:
         """Say what has happened so far."""

@@ -86,7 +86,7 @@ async def _copy_to_subscriber(
         task_key = f"raftq-replay-{blake2b(names.encode(), digest_size=_KEY_BYTES).hexdigest()}"
         index, id_ = await _find_copy(call, client, queue, task_key)
         if id_:
-            return index, api.RerunReply(id=id_, queue=queue, is_duplicate=True)
+            return index, api.RerunReply(id=id_, queue=queue, duplicate=True)
     source, message = await _source_and_insert(call, client, request)
     check_subscription(message.queue, queue)
     insert = _as_copy(_like(source, queue), message.queue)
@@ -101,7 +101,7 @@ async def _copy_to_subscriber(
     modify = requests.with_fingerprint(modify, replace(request, claimant=""))
     index, (outcome,) = await client.run([modify])
     (task,) = responses.render_modify(index, outcome).inserted
-    return index, api.RerunReply(id=task.id, queue=queue, is_duplicate=task.duplicate is True)
+    return index, api.RerunReply(id=task.id, queue=queue, duplicate=task.duplicate is True)
 
 
 async def _find_copy(call: Call, client: ServiceApi, queue: str, key: str) -> tuple[int, str]:

@@ -391,12 +391,19 @@ EXAMPLES: Final[dict[str, Example]] = {
                 {
                     "name": _SUBSCRIPTION["topic"],
                     "subscribers": [
-                        {"queue": _SUBSCRIPTION["queue"], **_SUBSCRIBED, "owed": 0, "error": ""}
+                        {
+                            "queue": _SUBSCRIPTION["queue"],
+                            **_SUBSCRIBED,
+                            "held_until": 0,
+                            "owed": 0,
+                            "error": "",
+                        }
                     ],
                     "backlog": 0,
                     "delayed": 2,
                     "unrouted": 0,
                     "more_unrouted": False,
+                    "missing": [],
                 }
             ]
         },
@@ -412,7 +419,9 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"queue": "/mail/out", "to": "/mail/send"},
         {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},
     ),
-    "rerun": Example({"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order"}),
+    "rerun": Example(
+        {"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order", "duplicate": False}
+    ),
     "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),
     "workflows": Example(
         {"workflow": "/shop/order", "key_prefix": "7", "signal": "approved"},
