@@ -22,9 +22,11 @@ from tests.support.processes.cluster import until
 from tests.support.stored_data import shop
 from tests.support.stored_data.clocked_raftqd import move_clock
 from tests.support.stored_data.contents import TASKQ_PATH, call, call_sqs, send, send_sqs_message
+from tests.support.stored_data.recordings import QUOTA_BYTES
 
 LEASE: Final = "6h"
 HAS_FORMAT_2: Final = hasattr(shop, "paid")
+HAS_FORMAT_3: Final = hasattr(raftq.Task, "pruned")
 # More than a node keeps in memory, so that it moves all older values to disk.
 BALLAST_BYTES: Final = 12 << 20
 LARGE_BYTES: Final = 3 << 19  # goes through the log in parts
@@ -176,6 +178,22 @@ def leave_waiting(client: raftq.Client) -> None:
             shop.mail.options(key="debounced", replace=True, delay="1h", max_delay="2h").enqueue(to)
 
 
+def run_format_3(client: raftq.Client) -> None:
+    """Store a held subscription, and in a full prefix a leading run and a pruned job."""
+    client.subscriptions.add("/held/raftq-topics/paid", "/held/mail", in_code=True)
+    client.subscriptions.delete("/held/raftq-topics/paid", "/held/mail")
+    client.put_many([
+        raftq.Insert("/full/a", "x" * 1_000, id="pruned", kind="job", key="pruned", keep="7d"),
+        raftq.Insert("/full/b", 1, id="leader", kind="job"),
+    ])  # fmt: skip
+    (kept,), (leader,) = (client.claim(queue, lease=LEASE) for queue in ("/full/a", "/full/b"))
+    follow_up = raftq.Insert("/full/b", "x" * (QUOTA_BYTES * 11 // 8), id="leading", kind="job")
+    client.modify(deletes=[leader], inserts=[follow_up])
+    client.modify(
+        changes=[raftq.Change(id=kept.id, version=kept.version, complete=True, result={"value": 7})]
+    )
+
+
 def change_members(client: raftq.Client, banned: str) -> None:
     if client.cluster.status().backend == "raft":
         client.cluster.ban_member(banned)
@@ -193,6 +211,8 @@ def before_snapshot(client: raftq.Client, url: str) -> None:
     until(lambda: worker.state == "draining", "the worker has stopped claiming")
     store_tasks(client)
     store_limits(client)
+    if HAS_FORMAT_3:
+        run_format_3(client)
     store_docs(client)
     store_sqs_queues(url)
     send(url, TASKQ_PATH, 1)

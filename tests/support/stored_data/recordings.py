@@ -26,6 +26,7 @@ VERSIONS: Final = sorted(
 DIRECTORY: Final = "directory.tar.xz"
 EXPORT: Final = "export.xz"
 DUMP: Final = "postgres.sql.xz"
+QUOTA_BYTES: Final = 8_000  # of the prefix /full
 HOUR_MS: Final = 3_600_000
 # A recording begins at midnight UTC on 1 January 2017. That is so long ago that a test fails now, and not in some
 # years, if it depends on the real date.
@@ -44,6 +45,8 @@ def clock_at(time_ms: int) -> dict[str, str]:
 def node_in(folder: Path, env: Mapping[str, str], dsn: str = "") -> NodeProcess:
     """Return a node with the data directory ``folder/data``, or on a database. It is not started yet."""
     write_tokens(folder / "tokens.toml", **{TOKEN_NAME: all_but("")})
+    with (folder / "tokens.toml").open("a") as tokens:
+        tokens.write(f'\n[[quota]]\nprefix = "/full"\nmax_stored_bytes = {QUOTA_BYTES}\n')
     flags = ("--backend", "postgres", "--postgres-dsn", dsn) if dsn else ()
     return NodeProcess(
         folder / "data", "--node-id", "n1", "--tokens", "tokens.toml", *flags, env=env, program=PROGRAM
