@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from raftq.safe_text.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
+from raftq.wire.names import is_done_queue
 from raftq_cluster.apis.diagnostics.local_reads import read
 from raftq_cluster.backends.status import MemberStatus, Status
 from raftq_cluster.core import permissions
@@ -172,7 +173,10 @@ def _advice(more_space: str, uses: Sequence[SpaceUse]) -> str:
     name = uses[0].name
     if not uses[0].has_docs:
         command = f"raftq rm --queue={quoted(name)}"
-        return f"{more_space}, finish the tasks of {name}, or delete them: {command}"
+        drain = f"finish the tasks of {name}"
+        if is_done_queue(name):
+            drain = f"wait until the finished tasks of {name} expire"
+        return f"{more_space}, {drain}, or delete them: {command}"
     return f"{more_space}, or delete docs: {command_line('raftq doc rm', name, 'ID')}"
 
 

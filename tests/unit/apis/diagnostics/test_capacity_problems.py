@@ -70,6 +70,11 @@ async def test_problems_warn_at_80_percent_of_the_memory() -> None:
     assert problem.do.endswith(": raftq rm --queue=mail")
 
 
+async def test_problems_do_not_advise_finishing_tasks_that_have_finished() -> None:
+    (problem,) = await problems_of(await holding(Cluster(), **{"/mail/done/gc=0": 80}))
+    assert "wait until the finished tasks of /mail/done/gc=0 expire" in problem.do
+
+
 async def test_problems_are_critical_while_the_memory_of_any_replica_refuses_tasks() -> None:
     backend = Cluster()
     service = await holding(backend, mail=50)
