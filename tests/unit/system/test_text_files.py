@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import raftq
+from raftq.system.text_files import UnusableFileError, read_text
 from raftq.transport.credentials import secret_of
 from raftq_cluster.auth import issuer
 from raftq_cluster.auth.cluster_secret import ClusterSecret
@@ -92,3 +93,8 @@ def test_read_text_refuses_a_large_file(path: Path) -> None:
     path.write_text("x" * 4097)
     with pytest.raises(StartError, match="larger than 4096 bytes"):
         cluster_secret(path)
+
+
+def test_read_text_names_a_missing_file(tmp_path: Path) -> None:
+    with pytest.raises(UnusableFileError, match="missing cannot be read"):
+        read_text(tmp_path / "missing")

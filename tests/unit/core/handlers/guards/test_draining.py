@@ -15,7 +15,7 @@ from tests.support.state_machine.workflow_table import (
 )
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import JOB, WORKFLOW
+from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers.guards import draining
 from raftq_cluster.core.handlers.guards.growth import BEGIN, CONTINUE, END
 from raftq_cluster.core.outcomes import Modified
@@ -155,3 +155,11 @@ def test_no_run_leads_before_the_upgrade() -> None:
     table = WorkflowTable()
     table.machine.set_rules(2)
     assert not fits(table, CONTINUE, *follow_up(running(table), "a"))
+
+
+def test_duplicate_of_a_follow_up_does_not_join_the_leading_run() -> None:
+    table, keyed = WorkflowTable(), OptionalFields(key="k")
+    table.insert(NEXT, "old", optional=keyed)
+    duplicate = op.Insert(NEXT, "b", optional=keyed, options=op.InsertOptions(key_rule=op.KEEP_OLD))
+    assert fits(table, CONTINUE, *follow_up(running(table), "a"), duplicate)
+    assert leaders(table) == {"a"}

@@ -67,3 +67,12 @@ def test_insert_committed_spares_a_dead_letter_of_another_function(rules, waitin
     assert [row.id for row in table.tasks("/shop/pay")] == waiting
     assert [row.id for row in table.tasks("/shop/pay/err")] == dead
     assert len(table.tasks("/bank/pay/err")) == len(dead)
+
+
+def test_insert_committed_replaces_a_cancelled_task_although_its_role_may_only_insert():
+    table, keyed = TaskTable(), OptionalFields(key="k", keep_ms=1_000)
+    cancel = op.ChangeOptions(cancel="why")
+    table.change(table.insert("/shop/pay", "old", optional=keyed), options=cancel)
+    options = op.InsertOptions(key_rule=op.KEEP_OLD)
+    table.do(op.InsertCommitted([op.Insert("/shop/pay", "new", optional=keyed, options=options)]))
+    assert [row.id for row in table.tasks("/shop/pay")] == ["new"]
