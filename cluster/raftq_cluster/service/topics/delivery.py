@@ -102,7 +102,9 @@ class Message:
         if missing and self._listed() is not None:
             # A subscription that is gone, although no hold has expired, was ended on purpose.
             holds, now_ms = self._field(_SUBSCRIBED, _decode_holds) or {}, self._subscribers.now_ms
-            missing = [it for it in missing if it not in holds or 0 < holds[it] <= now_ms]
+            missing = [
+                queue for queue in missing if queue not in holds or 0 < holds[queue] <= now_ms
+            ]
         return [*filter(can_subscribe, dict.fromkeys(missing))] if missing else missing
 
     def _field(self, name: str, decode: Callable[[Raw], T]) -> T | None:
@@ -150,7 +152,9 @@ class Message:
         if EXPECTED in self._header:
             by_queue = self._subscribers.by_queue
             subscribed = by_queue.keys() & self._expected()
-            fields[_SUBSCRIBED] = {it: by_queue[it].held_until for it in owed if it in subscribed}
+            fields[_SUBSCRIBED] = {
+                queue: by_queue[queue].held_until for queue in owed if queue in subscribed
+            }
         options = op.ChangeOptions(job_header=json.encode(fields), log=log)
         err = _WAITS if log or self._is_copied else _WAITS_UNCOPIED
         return plain_parking(self.row, park_ms)._replace(err=err, options=options)
