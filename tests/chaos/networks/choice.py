@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from tests.chaos.networks.api import Network
 from tests.chaos.networks.namespaces import Namespaces, why_unavailable
-from tests.chaos.networks.proxies import Proxies
+from tests.chaos.networks.proxy_network import ProxyNetwork
 
 
 async def choose_network(
@@ -14,5 +14,5 @@ async def choose_network(
     why_not = "--proxies" if proxies else await why_unavailable()
     if why_not:
         say(f"using TCP proxies instead of network namespaces ({why_not})")
-        return Proxies(hosts)
+        return ProxyNetwork(hosts)
     return Namespaces(hosts)

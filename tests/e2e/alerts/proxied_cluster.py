@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, Final
 
-from tests.chaos.networks.proxies import Proxies
+from tests.chaos.networks.proxy_network import ProxyNetwork
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.node import NodeProcess
 
@@ -21,7 +21,7 @@ class ProxiedCluster(ClusterProcess):
     def __init__(self, folder: Path, *flags: str) -> None:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
-        self._proxies = Proxies(NODES)
+        self._proxies = ProxyNetwork(NODES)
         self._run(self._proxies.open())
         super().__init__(folder, len(NODES), *flags)
 

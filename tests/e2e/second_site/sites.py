@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Final
 
 import raftq
-from tests.chaos.networks.api import CLIENTS, TEXT, Impairment
+from raftq_cluster.commands.dev.proxies import CLIENTS
+from tests.chaos.networks.api import TEXT, Impairment
 from tests.chaos.networks.namespaces import Namespaces
 from tests.support.processes.node import NodeProcess, child_environment, run_raftq, run_raftqd
 

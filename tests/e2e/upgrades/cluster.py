@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import raftq
+from raftq_cluster.commands.dev.proxies import CLIENTS
 from tests.chaos.cluster import ChaosCluster, Node
-from tests.chaos.networks.api import CLIENTS, TEXT, Network
+from tests.chaos.networks.api import TEXT, Network
 from tests.chaos.raftqd import POSTGRES_LOG_BYTES
 from tests.e2e.upgrades.versions import Version
 from tests.support.processes.cluster import WAIT_S

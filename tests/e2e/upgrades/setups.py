@@ -12,7 +12,7 @@ from typing import Final
 from tests.chaos.faults import membership, network, process
 from tests.chaos.faults.context import FaultContext, random_duration_s
 from tests.chaos.faults.schedule import Injector
-from tests.chaos.networks.proxies import Proxies
+from tests.chaos.networks.proxy_network import ProxyNetwork
 from tests.e2e.upgrades.cluster import MixedCluster, MixedPostgresCluster, until_solved
 from tests.e2e.upgrades.versions import Version
 from tests.support.in_process.shard_pair import SECRET
@@ -35,8 +35,8 @@ class Site:
     earlier: Version
     later: Version
 
-    async def network(self, hosts: Sequence[str]) -> Proxies:
-        proxies = Proxies(hosts)
+    async def network(self, hosts: Sequence[str]) -> ProxyNetwork:
+        proxies = ProxyNetwork(hosts)
         self.stack.push_async_callback(proxies.close)
         await proxies.open()
         return proxies

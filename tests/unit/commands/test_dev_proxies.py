@@ -6,12 +6,13 @@ from typing import TypeVar
 
 import pytest
 import pytest_asyncio
-from tests.chaos.networks.api import CLIENTS, HTTP, TEXT, Impairment
-from tests.chaos.networks.proxies import PEER, Proxies, run_pending_callbacks
+from tests.chaos.networks.api import HTTP, TEXT, Impairment
+from tests.chaos.networks.proxy_network import ProxyNetwork
 
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import PEER as PURPOSE
 from raftq_cluster.backends.raft.transport.handshake import Hello, pack
+from raftq_cluster.commands.dev.proxies import CLIENTS, PEER, run_pending_callbacks
 
 pytestmark = pytest.mark.asyncio
 SOON_S = 10.0
@@ -35,7 +36,7 @@ class Place:
         self.writers.append(writer)
         self.accepted.put_nowait((reader, writer))
 
-    async def listen(self, network: Proxies, host: str, listener: str) -> asyncio.Server:
+    async def listen(self, network: ProxyNetwork, host: str, listener: str) -> asyncio.Server:
         words = network.flags(host)
         port = int(words[words.index(f"--{listener}") + 1].rpartition(":")[2])
         return await asyncio.start_server(self._accept, "127.0.0.1", port)
@@ -45,7 +46,7 @@ class Net:
     """Two places, each with all doors, and connections that are closed at the end."""
 
     def __init__(self) -> None:
-        self.network = Proxies(["n1", "n2"])
+        self.network = ProxyNetwork(["n1", "n2"])
         self.hosts = {"n1": Place(), "n2": Place()}
         self._servers: list[asyncio.Server] = []
         self._writers: list[asyncio.StreamWriter] = []
@@ -191,3 +192,23 @@ async def test_proxy_delays_both_directions_of_slow_node(net: Net) -> None:
     far_writer.write(b"b")
     await soon(reader.readexactly(1))
     assert asyncio.get_running_loop().time() - began_s >= 0.06
+
+
+async def test_proxy_delivers_reply_after_client_half_closes(net: Net) -> None:
+    reader, writer = await net.dial("n1")
+    writer.write(b"request")
+    writer.write_eof()
+    far_reader, far_writer = await net.accept("n1")
+    assert await soon(far_reader.read()) == b"request"
+    far_writer.write(b"reply")
+    far_writer.close()
+    assert await soon(reader.read()) == b"reply"
+
+
+async def test_stop_listening_refuses_connections_until_listen(net: Net) -> None:
+    net.network.stop_listening("n1")
+    with pytest.raises(ConnectionRefusedError):
+        await net.dial("n1")
+    await net.has_echo("n2")
+    await net.network.listen("n1")
+    await net.has_echo("n1")
