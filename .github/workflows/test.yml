@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [quick, lint, coverage, demo, unit, generated, conformance, integration, typescript]
+        step: [quick, lint, coverage, demo, unit, conformance, integration, typescript, generated]
     steps:
       - uses: actions/checkout@v6
       - if: matrix.step == 'typescript'

@@ -7,14 +7,15 @@ import pytest
 
 from tests.simulation.power_cuts import Cut
 from tests.simulation.series import version
-from tests.support.processes.node import REPOSITORY, RUN_S, run_module
+from tests.support.processes.node import REPOSITORY, run_module
 from tests.support.samples import bounded
 
 EVERY = bounded(700, 100)
 
 
 def power_cuts(*options: str) -> "subprocess.CompletedProcess[str]":
-    return run_module("tests.simulation.power_cuts", *options, cwd=REPOSITORY, timeout_s=RUN_S)
+    # Only pytest limits the time, because CI runs this at the lowest priority.
+    return run_module("tests.simulation.power_cuts", *options, cwd=REPOSITORY, timeout_s=None)
 
 
 @pytest.mark.slow

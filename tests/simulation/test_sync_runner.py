@@ -17,7 +17,7 @@ from tests.simulation.disk import SimRunner
 async def test_close_runs_all_syncs_and_reports_none_even_if_one_fails(is_real: bool) -> None:
     runner: ThreadRunner | SimRunner
     if is_real:
-        runner = ThreadRunner(asyncio.get_running_loop(), "sync")
+        runner = ThreadRunner(asyncio.get_running_loop(), "sync", join_timeout_s=3_600.0)
     else:
         runner = SimRunner(mock.Mock(), mock.Mock(), Random(1), mock.Mock())
     sync = mock.Mock(side_effect=[StorageFailedError(Path("log"), "syncing failed"), None])

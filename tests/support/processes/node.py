@@ -188,7 +188,7 @@ def run_module(
     cwd: Path,
     stdin: str = "",
     env: Mapping[str, str] | None = None,
-    timeout_s: float = COMMAND_S,
+    timeout_s: float | None = COMMAND_S,
 ) -> subprocess.CompletedProcess[str]:
     """Run ``python -m module`` to its end."""
     command = [sys.executable, "-m", module, *arguments]
