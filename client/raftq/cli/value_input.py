@@ -69,6 +69,14 @@ def parse_value(body: bytes, syntax: str | None) -> Value:
     return Value(Raw(encode(text.strip())), is_json=False)
 
 
+def parse_json(text: str, name: str) -> "Raw":
+    """Parse the argument ``name``, which must be JSON."""
+    try:
+        return _compact_json(text)
+    except ValueError as error:
+        raise click.UsageError(f"{name} is not JSON: {error}.") from None
+
+
 def parse_object(text: str, name: str) -> "Raw":
     """Parse the argument ``name``, which must be a JSON object."""
     try:

@@ -1,7 +1,7 @@
 """The class ``CurrentJob``: a running function's access to its job and its follow-up jobs."""
 
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar
+from typing import Any, ClassVar, ParamSpec, TypeVar
 
 import msgspec
 
@@ -16,13 +16,10 @@ from raftq.jobs.progress import read_only
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.alignment import encode_as_any
 from raftq.model.tasks import Modification, Task
+from raftq.wire.documents import MAX_PROGRESS_BYTES
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-# The maximum size of a job's progress as JSON. The progress is stored in the job's task. When the cluster's storage is
-# full, a task may grow by only 400 bytes. This limit is lower, so that the progress can still be stored then.
-MAX_PROGRESS_BYTES: Final = 300
 
 
 class CurrentJob(MigrationHints):

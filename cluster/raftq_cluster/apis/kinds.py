@@ -4,7 +4,8 @@ A verb is a kind of request, such as ``claim``.
 
 - An ``OperationVerb`` has two functions. ``build`` turns the request into one operation, and ``render`` turns the
   operation's outcome into a reply. Both are synchronous, so that a server can submit many requests in one batch. The
-  queues and ids in the operation determine its shard.
+  queues and ids in the operation determine its shard. A ``StagedVerb`` is one that needs further steps for some
+  requests.
 - A ``CompoundVerb`` is similar, but turns the request into several independent operations.
 - An ``AsyncVerb`` has a coroutine function, ``run``, and a rule that selects the shards to run in (``shard_rules``).
 """
@@ -60,6 +61,18 @@ class OperationVerb(_Verb):
         If not, as for a dry run, the request must be passed to ``verbs.call``.
         """
         return not (getattr(document, "dry_run", False) or (self.run_and_wait and document.wait_ms))
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StagedVerb(OperationVerb):
+    """An ``OperationVerb`` whose operation is, for some requests, only the first of several steps."""
+
+    has_steps: Callable[[Any], bool]
+    run_steps: Callable[[ServiceApi, Any], Awaitable[Result]]
+    """Runs such a request, on the node that has received it."""
+
+    def is_operation(self, document: Any) -> bool:
+        return not self.has_steps(document)
 
 
 @dataclass(frozen=True, slots=True)

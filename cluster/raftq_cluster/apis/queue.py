@@ -255,7 +255,6 @@ VERBS: Final[tuple[Verb, ...]] = (
         with_checked_times(requests.modify_and_claim_of),
         responses.render_modify_and_claim,
     ),
-    OperationVerb("renew", requests.renew_of, responses.render_renew),
     OperationVerb("configure", requests.configure_of, responses.render_configure),
     OperationVerb("forget", requests.forget_of, responses.render_forget),
     AsyncVerb("queues", _queues, Forward(merge=_merge_queues, lists_data=True)),

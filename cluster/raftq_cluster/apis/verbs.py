@@ -8,10 +8,17 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.wire import documents as wire
-from raftq_cluster.apis import cluster, docs, groups, history, queue, subscriptions
+from raftq_cluster.apis import cluster, docs, groups, history, queue, renewals, subscriptions
 from raftq_cluster.apis.diagnostics.verbs import diagnostic_verbs
 from raftq_cluster.apis.jobs.verbs import job_verbs
-from raftq_cluster.apis.kinds import AsyncVerb, CompoundVerb, OperationVerb, Result, Verb
+from raftq_cluster.apis.kinds import (
+    AsyncVerb,
+    CompoundVerb,
+    OperationVerb,
+    Result,
+    StagedVerb,
+    Verb,
+)
 from raftq_cluster.apis.schedules import schedule_verbs
 from raftq_cluster.apis.topics import topic_verbs
 from raftq_cluster.apis.workflows.verbs import workflow_verbs
@@ -38,6 +45,8 @@ async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool
     if isinstance(verb, OperationVerb) and verb.run_and_wait and verb.wait_ms(document):
         return await verb.run_and_wait(service, document)
     if isinstance(verb, AsyncVerb) or not verb.is_operation(document):
+        if isinstance(verb, StagedVerb):
+            return await verb.run_steps(service, document)
         if not verb.wait_ms(document):
             return await _query(service, verb, document)
         async with service.while_authorized():
@@ -78,6 +87,7 @@ async def _dry_run(service: ServiceApi, document: wire.ModifyRequest) -> Result:
 
 _ALL: Final[tuple[Verb, ...]] = (
     *queue.VERBS,
+    renewals.renew_verb(_call_by_name),
     *docs.VERBS,
     *groups.VERBS,
     *history.VERBS,

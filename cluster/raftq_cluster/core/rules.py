@@ -96,6 +96,11 @@ FULL_STORE_DRAINS: Final = Feature(
     ("OptionalFields.leads", "OptionalFields.pruned"),
 )
 GUARDS_MESSAGES: Final = Feature(3, "Editing a topic's message needs the permission delete.")
+RETRY_POLICY: Final = Feature(
+    3,
+    "Queues have a retry policy, and a completion can ask for a retry.",
+    ("Settings.attempts", "Settings.backoff_ms", "ChangeOptions.retries"),
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -120,4 +125,5 @@ FEATURES: Final[Sequence[Feature]] = (
     CLAIMS_FREE_DOCS,
     FULL_STORE_DRAINS,
     GUARDS_MESSAGES,
+    RETRY_POLICY,
 )

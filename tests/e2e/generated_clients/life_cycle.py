@@ -32,7 +32,7 @@ assert len(call(tasks, queue=QUEUE).tasks) == 3
 (task,) = call(claim, body=models.ClaimRequest([QUEUE])).tasks
 assert task.value == {"file": "now"}
 
-renewal = models.RenewRequest([models.Target(task.id, task.version)], lease_ms=60_000)
+renewal = models.RenewRequest([models.Renewal(task.id, task.version)], lease_ms=60_000)
 (renewed,) = call(renew, body=renewal).renewed
 assert renewed.at > task.at
 

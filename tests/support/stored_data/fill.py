@@ -179,9 +179,10 @@ def leave_waiting(client: raftq.Client) -> None:
 
 
 def run_format_3(client: raftq.Client) -> None:
-    """Store a held subscription, and in a full prefix a leading run and a pruned job."""
+    """Store a held subscription, a retry policy, and in a full prefix a leading run and a pruned job."""
     client.subscriptions.add("/held/raftq-topics/paid", "/held/mail", in_code=True)
     client.subscriptions.delete("/held/raftq-topics/paid", "/held/mail")
+    client.configure("/retried/*", attempts=5, backoff="2s")
     client.put_many([
         raftq.Insert("/full/a", "x" * 1_000, id="pruned", kind="job", key="pruned", keep="7d"),
         raftq.Insert("/full/b", 1, id="leader", kind="job"),

@@ -18,7 +18,7 @@ from tests.support.in_process.shard_pair import JoinedShards, joined_shards
 
 from raftq.model.values import decode_reply
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.wire.documents import Insert, Target
+from raftq.wire.documents import Insert, Renewal
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq.wire.journal.entries import JournalEntry, Redo, Row, Waits
 from raftq.wire.raw_values import with_raw_values
@@ -67,11 +67,13 @@ class Header(Struct, omit_defaults=True):
 # Like versions, these fields are refused unless they match another field. A retention needs an SQS queue.
 MUST_MATCH: Final = {
     ("Append", "claims"),
+    ("Change", "retry"),
     ("Change", "suspend"),
     ("ClaimRequest", "batch_queues"),
     ("DocDepend", "key"),
     ("Emit", "claims"),
     ("Insert", "parent"),
+    ("JobCompletion", "retry"),
     ("Post", "key"),
     ("RerunRequest", "to"),  # the id must be that of a message
     ("CancelRequest", "path"),
@@ -126,7 +128,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         "rate": "1/s",
         "rate_per_group": "1/s",
         "JournalEntry.commands": [Row("step", "charge", [])],
-        "tasks": [Target(id=id_, version=1)],
+        "tasks": [Renewal(id=id_, version=1)],
     }
 
 

@@ -12,7 +12,7 @@ from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Delete, Insert, Modified, Renewed, Target
 from raftq.model.values import decode_json
-from raftq.wire.documents import Lost
+from raftq.wire.documents import DroppedProgress, Lost
 from raftq.wire.formats import encode
 
 
@@ -235,6 +235,16 @@ def test_renew_names_cancelled_job_and_exits_3():
     assert (ran.code, "b is cancelled" in ran.err) == (3, True)
 
 
+def test_renew_sends_progress_and_warns_if_it_is_dropped():
+    dropped = [DroppedProgress(id="b", code="store_full", detail="it is full")]
+    client = RecordingClient(
+        renew=Renewed(renewed=[task("b", 3)], lost=[], dropped_progress=dropped)
+    )
+    ran = invoke(client, "task", "renew", "b@2", "--progress", '{"pct": 40}')
+    assert bytes(client.asked("renew")[0]["progress"]) == b'{"pct":40}'
+    assert (ran.code, "the progress of b was not stored: it is full" in ran.err) == (0, True)
+
+
 def test_renew_fails_if_response_omits_task():
     client = RecordingClient(renew=Renewed(renewed=[task("a", 5)], lost=[]))
     ran = invoke(client, "task", "renew", "a@4", "b@2")
@@ -322,6 +332,23 @@ def test_fail_retry_in_delays_and_counts_attempt():
         "task", "fail", "t1", "--retry-in", "5m", "--err", "busy", listed=task(attempt=2)
     )
     assert (change.queue, change.delay_ms, change.attempt) == (None, 300_000, 3)
+
+
+@pytest.mark.parametrize(
+    ("queue", "said"), [("emails", "scheduled to run again"), ("emails/err", "failed permanently")]
+)
+def test_fail_retry_leaves_the_decision_to_the_queue(queue, said):
+    modified = Modified(inserted=[], changed=[task(queue=queue)])
+    client = RecordingClient(tasks=[task()], modify=modified)
+    ran = invoke(client, "task", "fail", "t1", "--retry")
+    (change,) = client.asked("modify")[0]["changes"]
+    assert (change.complete, change.retry, change.err) == (True, True, "failed")
+    assert ran.err == f"1 task {said}\n"
+
+
+def test_fail_refuses_both_kinds_of_retry():
+    ran = invoke(RecordingClient(), "task", "fail", "t1", "--retry", "--retry-in", "1m")
+    assert "either --retry or --retry-in" in ran.err
 
 
 def test_release_counts_no_attempt():

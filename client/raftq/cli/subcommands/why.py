@@ -72,5 +72,6 @@ def _describe(row: "Bottleneck") -> list[str]:
         "starts": rate,
         "why": row.text,
         "next": row.do,
+        "retries": row.retries,
     }
     return [line for label, text in fields.items() if text for line in labelled(label, [text])]

@@ -8,12 +8,11 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftq.jobs import job_state, results
-from raftq.jobs.current import MAX_PROGRESS_BYTES
 from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
 from raftq.model.tasks import Change, Insert, Modification, Task, next_attempt
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.wire.documents import ReasonCode
+from raftq.wire.documents import MAX_PROGRESS_BYTES, ReasonCode
 from raftq.wire.durations import DAY_MS
 from raftq.wire.job_header import ARGUMENT_FIELDS
 from raftq.wire.jobs import ON_REQUEST

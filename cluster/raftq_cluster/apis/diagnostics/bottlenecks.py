@@ -12,13 +12,15 @@ from typing import Final
 
 from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, Reason
+from raftq.wire.durations import format_duration
 from raftq.wire.events import RATE_WINDOW_S
 from raftq.wire.names import is_topic, role_of
 from raftq_cluster.apis.diagnostics import waiting_reasons as reasons
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
+from raftq_cluster.core.handlers.jobs import retries
 from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, QueueStats
 from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.core.queries import AllSettings, Groups, Time
+from raftq_cluster.core.queries import AllSettings, Groups, QueueSettings, Time
 from raftq_cluster.core.tables.claim_order.rates import parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.service.api import ServiceApi
@@ -67,6 +69,7 @@ class _Finder:
         else:
             reason = await self._of_queue(waiting[0]) if waiting else None
         reason = reason or _idle_reason(queues)
+        (settings,) = await read(self._node, QueueSettings(name))
         return Bottleneck(
             name=name,
             shared=name in self.limits,
@@ -78,6 +81,7 @@ class _Finder:
             code=reason.code,
             text=reason.text,
             do=reason.do,
+            retries=_retry_policy(settings),
         )
 
     async def _of_limit(
@@ -130,6 +134,16 @@ class _Finder:
         started_per_s = self._statistics.started_per_s(queues) or 0
         # One start would exceed a rate that allows none in most windows.
         return allowed_per_s * RATE_WINDOW_S >= 1 and started_per_s >= REACHED * allowed_per_s
+
+
+def _retry_policy(settings: SettingsRow) -> str:
+    if settings.attempts is None and settings.backoff_ms is None:
+        return ""
+    attempts, backoff_ms = retries.policy_of(settings)
+    return (
+        f"attempts {attempts:,} and backoff {format_duration(backoff_ms)}, for failures that ask for a retry;"
+        " Python and TypeScript workers keep their own policies"
+    )
 
 
 def _idle_reason(queues: Sequence[QueueStats]) -> Reason:

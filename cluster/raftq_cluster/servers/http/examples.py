@@ -159,12 +159,22 @@ EXAMPLES: Final[dict[str, Example]] = {
     "renew": Example(
         {
             "claimant": "worker-1",
-            "tasks": [{"id": _ID, "version": 1}, {"id": "gone", "version": 4}],
+            "tasks": [
+                {"id": _ID, "version": 1, "progress": {"pct": 40}},
+                {"id": "gone", "version": 4},
+            ],
             "lease_ms": 30_000,
         },
         {
             "renewed": [_CLAIMED | {"version": 2}],
             "lost": [{"id": "gone", "reason": "missing"}],
+            "dropped_progress": [
+                {
+                    "id": _ID,
+                    "code": "forbidden",
+                    "detail": "this needs the permission change on queue /mail/out",
+                }
+            ],
         },
     ),
     "docs": Example({"namespace": "/mail/state", "key": "ada"}, {"docs": [_DOC | _VALUE]}),
@@ -486,6 +496,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "code": "rate",
                     "text": "the shared limit /mail/smtp has reached its rate of 20/s",
                     "do": "to raise the limit: raftq queues set /mail/smtp --rate NUMBER/s",
+                    "retries": "",
                 }
             ]
         },

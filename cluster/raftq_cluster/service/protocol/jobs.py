@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raftq.wire import documents as wire
 from raftq.wire.job_header import raw_header, raw_result
 from raftq.wire.names import work_queue_of
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.refusals import Refusal, over_limit
 
 ENDED_STATES: Final = ("failed", "finished", "cancelled")
 _OUTCOME_FIELDS: Final = ("progress", "runs", "incompatible_since")
@@ -26,7 +26,8 @@ def completions_as_changes(document: wire.ModifyRequest) -> wire.ModifyRequest:
     """Return a copy of the request in which the ``completions`` are converted and appended to ``changes``.
 
     Raises:
-        Refusal: ``invalid`` if a completion has both ``result`` and ``error``, or has ``error_code`` without ``error``.
+        Refusal: ``invalid`` if a completion has both ``result`` and ``error``, or has ``error_code`` or ``retry``
+            without ``error``.
     """
     changes = [
         _change_of(completion, f"completions[{position}]")
@@ -41,10 +42,13 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
         version=completion.version,
         err=completion.error,
         complete=True,
+        retry=completion.retry,
         log=completion.log,
     )
     if completion.error and completion.result is not UNSET:
         raise Refusal("invalid", "result and error exclude each other", field=path)
+    if completion.retry and not completion.error:
+        raise Refusal("invalid", "retry needs an error", field=path)
     if completion.error_code:
         if not completion.error:
             raise Refusal("invalid", "error_code needs an error", field=path)
@@ -62,13 +66,32 @@ def check_completion(change: wire.Change, path: str) -> None:
     used = wire.Change(id=change.id, version=change.version, err=change.err, complete=True)
     used.result = change.result
     used.log = change.log
+    used.retry = change.retry
     if not change.err:
         used.job_header = change.job_header
         used.seen = change.seen
         used.delay_ms = change.delay_ms
     if used != change:
-        detail = "complete allows result, and either err, or job_header, seen and delay_ms"
+        detail = (
+            "complete allows result, and either err and retry, or job_header, seen and delay_ms"
+        )
         raise Refusal("invalid", detail, field=path)
+
+
+def progress_of(document: wire.RenewRequest) -> dict[str, bytes]:
+    """Return the progress that a renewal reports, by task id. Raises ``Refusal`` with ``too_large``."""
+    progress = {}
+    for position, task in enumerate(document.tasks):
+        if task.progress is UNSET:
+            continue
+        if len(task.progress) > wire.MAX_PROGRESS_BYTES:
+            what = f"the progress has {len(task.progress)} bytes as JSON"
+            field = f"tasks[{position}].progress"
+            raise over_limit(
+                "too_large", what, "max_progress_bytes", wire.MAX_PROGRESS_BYTES, field
+            )
+        progress[task.id] = bytes(task.progress)
+    return progress
 
 
 def job_document(task: wire.Task) -> wire.Job:

@@ -67,6 +67,14 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     await node.service.stop()
 
 
+async def test_bottlenecks_say_who_follows_the_retry_policy_of_a_queue(node: Node) -> None:
+    await node.service.run([configure("/m/a*", attempts=5)])
+    first, second = (await ask(node.service, "bottlenecks", exact=["/m/a", "/m/b"])).bottlenecks
+    assert first.retries.startswith("attempts 5 and backoff 1s")
+    assert first.retries.endswith("Python and TypeScript workers keep their own policies")
+    assert second.retries == ""
+
+
 async def test_reason_does_not_advise_more_slots_to_worker_between_two_claims(node: Node) -> None:
     await node.service.run([configure("/m/a", rate="20/s", burst=1)])
     assert len(await node.poll("/m/a", slots=32)) == 1

@@ -137,7 +137,7 @@ def test_modify_of_treats_absent_value_as_empty_or_unchanged() -> None:
 
 
 def test_renew_of_builds_operation() -> None:
-    document = wire.RenewRequest(tasks=[wire.Target(id="x", version=1)], claimant="w1", lease_ms=9)
+    document = wire.RenewRequest(tasks=[wire.Renewal(id="x", version=1)], claimant="w1", lease_ms=9)
     built = requests.renew_of(Builder(), document)
     assert built == op.Renew(None, "w1", [op.Target("x", 1)], 9)
 
@@ -303,7 +303,7 @@ def test_modify_of_accepts_request_at_limit(document: Any) -> None:
         ),
         (
             requests.renew_of,
-            wire.RenewRequest(tasks=[wire.Target(id="\n", version=0)]),
+            wire.RenewRequest(tasks=[wire.Renewal(id="\n", version=0)]),
             "tasks[0].id",
         ),
         (requests.renew_of, wire.RenewRequest(tasks=[], claimant="\n"), "claimant"),
@@ -380,7 +380,7 @@ def test_fingerprint_is_empty_without_key() -> None:
 
 
 def test_fingerprint_differs_between_verbs() -> None:
-    document = wire.RenewRequest(tasks=[wire.Target(id="x", version=0)], idempotency_key="k")
+    document = wire.RenewRequest(tasks=[wire.Renewal(id="x", version=0)], idempotency_key="k")
     settings = ConfigureRequest(pattern="*", idempotency_key="k")
     fingerprints = {
         claim(idempotency_key="k").header.fingerprint,

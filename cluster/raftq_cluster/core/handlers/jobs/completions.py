@@ -1,4 +1,4 @@
-"""Turn a request to complete a job into an ordinary move, delete or release.
+"""Turn a request to complete a job into an ordinary move, delete, release or delay.
 
 A *completion* is a change with ``ChangeOptions.completes``. It gives only the job's result or error.
 
@@ -8,6 +8,7 @@ rule that applies wins:
 - The job has already ended: the completion fails with a version conflict.
 - The job is cancelled, and the request has follow-ups such as inserts: the completion fails with a version conflict.
 - The job is cancelled: it is released, which ends it as cancelled.
+- The completion asks for a retry, and the job has attempts left: it is delayed; see ``retries``.
 - The completion has an error: the job moves to the dead-letter queue, which counts as an attempt.
 - The job has a ``keep`` time: it moves to the done queue, and stays there for that time.
 - The job's claimant has sent the request itself (not through a proxy), and the job is not dead-lettered: the job is
@@ -24,6 +25,7 @@ from typing import Final
 
 from raftq.wire.names import MAX_ATTEMPT, dead_letter_queue, done_queue, prefix_of, work_queue_of
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.jobs import retries
 from raftq_cluster.core.outcomes import (
     CHANGE,
     DELETE,
@@ -70,6 +72,12 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         return op.Change(
             change.id, version, None, op.DELAY, options=op.ChangeOptions(log=asked.log)
         )
+    if (
+        change.err
+        and asked.retries
+        and (retry := retries.next_attempt(state, task, change)) is not None
+    ):
+        return retry
     row = task.row()
     keep_ms = kept_for_ms(state.docs.functions, _home_of(row), row.optional) or change.ms
     if (
@@ -87,8 +95,8 @@ def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
     """Convert a job completion to a move: to the done queue, or to the dead-letter queue if the job has failed.
 
     ``service/access/opa`` also uses this to find out in advance which permissions a completion needs. The completion
-    may later become a delete or a release instead. The permissions for the move, plus the permission ``change``, cover
-    those cases too.
+    may later become a delete, a release or a retry instead. The permissions for the move, plus the permission
+    ``change``, cover those cases too.
     """
     asked = change.options_or_default
     if change.err:
