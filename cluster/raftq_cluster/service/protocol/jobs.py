@@ -59,10 +59,12 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
 
 
 def check_completion(change: wire.Change, path: str) -> None:
-    """Check a change that completes a job (``complete=True``).
+    """Check a change that completes a job (``complete=True``), or asks for a retry.
 
     If the change has a field that would be ignored, raise ``Refusal`` with the code ``invalid``.
     """
+    if change.retry and not (change.complete and change.err):
+        raise Refusal("invalid", "retry needs complete and err", field=f"{path}.retry")
     used = wire.Change(id=change.id, version=change.version, err=change.err, complete=True)
     used.result = change.result
     used.log = change.log

@@ -12,7 +12,7 @@ from raftq.worker.outcomes.retry_policy import MAX_ATTEMPTS
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.features import feature_refusal
 
-QUEUE = "/farm/render"
+QUEUE = "/photos/render"
 HOUR_MS = 3_600_000
 
 
@@ -43,7 +43,7 @@ def fail_next(client: Client, queue: str = QUEUE) -> Task:
 def test_retry_doubles_the_backoff_up_to_an_hour(
     client: Client, backoff: Any, attempt: int, longest_ms: int
 ) -> None:
-    client.configure("/farm/*", backoff=backoff)
+    client.configure("/photos/*", backoff=backoff)
     put(client, attempt=attempt)
     task = fail_next(client)
     assert (task.queue, task.attempt, task.err) == (QUEUE, attempt + 1, "busy")
@@ -89,7 +89,7 @@ def test_retry_holds_back_its_strict_group(client: Client, clock: ManualClock) -
 
 def test_retry_keeps_the_key_and_the_dependents(client: Client) -> None:
     first = put(client, key="k")
-    dependent = put(client, "/farm/join", after=[first.id])
+    dependent = put(client, "/photos/join", after=[first.id])
     fail_next(client)
     assert put(client, key="k").id == first.id
     assert list(client.task(dependent.id).after) == [first.id]
