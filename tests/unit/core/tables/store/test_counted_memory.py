@@ -19,6 +19,13 @@ MAX_RATIO = 1.2
 MIN_RATIO = 0.55 if sys.version_info < (3, 12) else 0.5
 
 
+@pytest.fixture(scope="module")
+def _frozen_heap() -> None:
+    """Keep each full collection from scanning what earlier tests have left, which takes a third of a second."""
+    gc.collect()
+    gc.freeze()
+
+
 def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
     # Only a full collection empties the free lists, whose objects tracemalloc would miss at first and count at the end.
     gc.collect()
@@ -34,6 +41,7 @@ def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.adds_no_coverage
+@pytest.mark.usefixtures("_frozen_heap")
 def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -> None:
     monkeypatch.setattr("raftq_cluster.backends.status.UNCOUNTED_BYTES", 0)
     built = filled(kind, TASKS)
