@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor
 from raftq_cluster.backends.raft.storage.data_dir import DataDir
 from raftq_cluster.backends.raft.storage.errors import LockedError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
+from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.commands import force_new_cluster
 from raftq_cluster.config import StartError
 from raftq_cluster.history.sqlite import FILE_NAME
@@ -31,6 +33,8 @@ class Killed(BaseException):
 @pytest.fixture(autouse=True)
 def _old_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    # Each copy and each recovery reads a whole segment.
+    monkeypatch.setattr(Store, "open", partial(Store.open, segment_bytes=64 << 10))
     write_log(tmp_path, [put("a")], [put("b")])
 
 
