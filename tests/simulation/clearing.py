@@ -43,8 +43,7 @@ def configure(cluster: Cluster) -> None:
 
 
 def has_cleared_files(node: SimNode) -> bool:
-    disk = node.disk
-    return any(path.suffix == ".val" and not disk.content(path) for path in disk.paths())
+    return 0 in node.disk.sizes(".val")
 
 
 def own_values(node: SimNode) -> dict[str, bytes | None]:

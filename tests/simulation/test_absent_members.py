@@ -106,7 +106,7 @@ def restart_with_little_memory(run: Run, monkeypatch: pytest.MonkeyPatch, max_en
 
 
 def log_bytes(node: SimNode) -> int:
-    return sum(len(node.disk.content(path)) for path in node.disk.paths() if path.suffix == ".log")
+    return sum(node.disk.sizes(".log"))
 
 
 def test_follower_catches_up_from_the_log_after_ten_minutes(run: Run) -> None:

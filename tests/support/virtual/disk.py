@@ -443,3 +443,12 @@ class VirtualDisk:
     def paths(self) -> list[Path]:
         """All files, sorted."""
         return sorted(path for path, _ in self._named())
+
+    def sizes(self, suffix: str) -> list[int]:
+        """The sizes of the files with a suffix. This is quick enough for every step of a simulation."""
+        return [
+            inode.live_size
+            for directory in self._directories.values()
+            for name, inode in directory.live.items()
+            if name.endswith(suffix)
+        ]
