@@ -11,7 +11,6 @@ import math
 import selectors
 from collections.abc import Callable
 from concurrent import futures
-from contextlib import suppress
 from random import Random
 from time import monotonic_ns as real_monotonic_ns
 from typing import Any, Final
@@ -68,14 +67,29 @@ class _Selector(selectors.DefaultSelector):
         self._max_turns = max_turns
         self._turns = 0
         self._stalled: set[tuple[int, bytes]] = set()
+        self._connections: set[int] = set()  # the descriptors that may be TCP connections
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        self._connections.add(key.fd)
+        return key
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        key = super().unregister(fileobj)
+        self._connections.discard(key.fd)
+        return key
 
     def _wait_for_tcp(self) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait in real time if a socket has unsent data, unless the same data has been waited for in vain."""
         unsent = set()
-        for key in self.get_map().values():
-            with suppress(OSError):  # it is no TCP connection
-                if (size := fcntl.ioctl(key.fd, _SIOCOUTQNSD, _NONE_UNSENT)) != _NONE_UNSENT:
-                    unsent.add((key.fd, size))
+        for fd in list(self._connections):
+            try:
+                size = fcntl.ioctl(fd, _SIOCOUTQNSD, _NONE_UNSENT)
+            except OSError:
+                self._connections.remove(fd)
+            else:
+                if size != _NONE_UNSENT:
+                    unsent.add((fd, size))
         if unsent <= self._stalled:
             return []
         events = super().select(TCP_WAIT_S)
