@@ -129,9 +129,19 @@ def _close(*files: int) -> None:
         os.close(file)
 
 
-def _main() -> None:
+def _preload() -> None:
+    """Import the modules, and inspect the request types, which takes half of the rest of a node's start."""
     for name in MODULES:
         import_module(name)
+    from raftq_cluster.apis.verbs import VERBS
+    from raftq_cluster.servers.http.requests import document_fields
+
+    for verb in VERBS.values():
+        document_fields(verb.request)
+
+
+def _main() -> None:
+    _preload()
     gc.freeze()  # keep the children's garbage collector from scanning the preloaded objects
     program, *arguments, folder, environment = _serve(socket.socket(fileno=int(sys.argv[1])))
     os.chdir(folder)
