@@ -24,9 +24,9 @@ from raftq_cluster.config.settings import (
     Address,
     Option,
     Settings,
+    advertised_address,
     initial_members,
     join_addresses,
-    peer_addresses,
 )
 
 DEFAULT_FILE: Final = "raftq.toml"
@@ -41,6 +41,8 @@ _EXPECTED_FORMATS: Final = {
     "postgres_dsn": "a connection string",
     "sqs_origin": "a URL without a user or a path, such as https://sqs.example.org",
     "peer_advertise": "HOST:PORT",
+    "http_advertise": "HOST:PORT",
+    "text_advertise": "HOST:PORT",
     "join": "HOST:PORT, several with commas between them, or wait",
     "initial_cluster": "ID=HOST:PORT,... with each id and address once",
 }
@@ -245,7 +247,9 @@ def _check_peers(settings: Settings, origins: Mapping[str, str]) -> None:
             "--join wait cannot be combined with --initial-cluster: name nodes of the cluster"
         )
     for name, parse in (
-        ("peer_advertise", peer_addresses),
+        ("peer_advertise", advertised_address),
+        ("http_advertise", advertised_address),
+        ("text_advertise", advertised_address),
         ("join", join_addresses),
         ("initial_cluster", initial_members),
     ):

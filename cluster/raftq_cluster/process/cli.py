@@ -294,6 +294,7 @@ def history_restore(ctx: click.Context, /, *, file: Path, **options: Any) -> Non
 @click.option("--http", metavar="HOST:PORT", default="127.0.0.1:7677", show_default=True)
 @click.option("--text", metavar="HOST:PORT", default="127.0.0.1:7979", show_default=True)
 @click.option("--peer", metavar="HOST:PORT", default="127.0.0.1:7678", show_default=True)
+@click.option("--faults", is_flag=True, help="start only the nodes, and read faults from stdin")
 @click.pass_context
 def dev(ctx: click.Context, /, **options: Any) -> int:
     """Try raftq: start nodes, a worker and sample tasks.
@@ -301,6 +302,10 @@ def dev(ctx: click.Context, /, **options: Any) -> int:
     The nodes and the worker are real processes on this machine, so you can kill them to see what happens.
     kill -USR1 with the process id of raftqd dev starts them again. Ctrl-C stops everything. The ports below
     are those of the first node; those of the second are 10 higher, and so on.
+
+    With --faults, test your own application under partitions and crashes. It prints "ready URL", and then reads
+    the commands "isolate NODE [clients]", "cut FROM TO", "heal", "kill NODE" and "start NODE". It answers each
+    with one line once it is in effect, or with "error: ...". The end of the input stops the nodes.
     """
     from raftq_cluster.commands.dev.addresses import DevOptions  # noqa: PLC0415 - only for this command
     from raftq_cluster.commands.dev.session import run_dev  # noqa: PLC0415

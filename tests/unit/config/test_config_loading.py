@@ -68,6 +68,7 @@ def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
     samples |= {"ack_terminator": "space", "sqs_origin": "https://h:8"}
     samples |= {"log_level": "debug", "log_format": "json", "node_id": "n9", "data_dir": "d"}
     samples |= {"peer": "[::1]:8", "peer_advertise": "h:1", "join": "h:1,h:2", "learner": "true"}
+    samples |= {"http_advertise": "h:2", "text_advertise": "h:3"}
     samples |= {"initial_cluster": "a=h:1,b=h:2", "drain_ms": "30s", "max_clock_skew_ms": "30"}
     samples |= {"postgres_dsn": "postgresql://h/d", "postgres_schema": "s", "postgres_poll": "true"}
     together = (("peer_cert", "peer_key", "peer_ca"), ("tls_cert", "tls_key", "tls_ca"))
@@ -266,6 +267,8 @@ def test_address_parse_round_trips():
         ({"initial_cluster": "a=h:1,b=h:1"}, "with each id and address once"),
         ({"initial_cluster": "h:1"}, "--initial-cluster"),
         ({"peer_advertise": "h"}, "--peer-advertise"),
+        ({"http_advertise": "h:1,h:2"}, "--http-advertise: 'h:1,h:2' is not HOST:PORT"),
+        ({"text_advertise": "h:0"}, "--text-advertise: 'h:0' is not HOST:PORT"),
         ({"join": "h:1", "backend": "memory"}, "--backend raft"),
         ({"peer": "127.0.0.1:7979"}, "is what --text listens on already"),
     ],

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftq_cluster import platforms
+from raftq_cluster.commands.dev.proxies import Route
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Address
 
@@ -39,6 +40,7 @@ class DevOptions(NamedTuple):
     text: str
     peer: str
     shards: int = 1
+    faults: bool = False
 
     @property
     def processes(self) -> int:
@@ -62,6 +64,11 @@ def cluster_url(layouts: Sequence[NodeLayout]) -> str:
     return "raftq://" + ",".join(str(node.text) for node in layouts)
 
 
+def http_url(layouts: Sequence[NodeLayout]) -> str:
+    """Return the URL that lists all nodes for HTTP, which the clients of all languages speak."""
+    return "http://" + ",".join(str(node.http) for node in layouts)
+
+
 def check_options(options: DevOptions) -> None:
     """Validate the options.
 
@@ -77,6 +84,10 @@ def check_options(options: DevOptions) -> None:
         )
     if not 1 <= options.shards <= len(SHARDS):
         raise _usage_error(f"--shards: {options.shards} is not from 1 to {len(SHARDS)}")
+    if options.faults and options.shards > 1:
+        raise _usage_error("--faults runs one shard, so --shards is not allowed")
+    if options.faults and options.nodes == 1:
+        raise _usage_error("--faults needs a cluster: pass --nodes 3, 5 or 7")
     if options.memory and options.data_dir:
         raise _usage_error("--memory: nothing is persisted, so --data-dir is not allowed")
     if options.data_dir:
@@ -129,6 +140,24 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
         if not platforms.can_share_port():
             sockets.close()
         yield layouts
+
+
+@contextmanager
+def reserve_routes(layouts: Sequence[NodeLayout]) -> Iterator[dict[str, dict[str, Route]]]:
+    """Yield the routes for ``Proxies``, which take the addresses of ``layouts``. Reserve free ports for the nodes."""
+    with ExitStack() as sockets:
+
+        def route(proxy: Address) -> Route:
+            sock = sockets.enter_context(_reserve(Address(proxy.host, 0), "--faults"))
+            return Route(proxy, Address(proxy.host, sock.getsockname()[1]))
+
+        routes = {
+            layout.node_id: {name: route(getattr(layout, name)) for name in _PROTOCOLS}
+            for layout in layouts
+        }
+        if not platforms.can_share_port():
+            sockets.close()
+        yield routes
 
 
 def _requested_addresses(options: DevOptions) -> list[dict[str, Address]]:

@@ -5,7 +5,13 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
-from raftq_cluster.commands.dev.addresses import SHARDS, DevOptions, NodeLayout, cluster_url
+from raftq_cluster.commands.dev.addresses import (
+    SHARDS,
+    DevOptions,
+    NodeLayout,
+    cluster_url,
+    http_url,
+)
 
 QUEUE: Final = "emails"
 _DEFAULT_TEXT_ADDRESS: Final = "127.0.0.1:7979"
@@ -92,8 +98,7 @@ def _cluster_steps(
     return "\n".join(
         f"  {step}"
         for step in (
-            # HTTP, because the clients of all languages speak it.
-            "export RAFTQ_URL=http://" + ",".join(str(node.http) for node in layouts),
+            f"export RAFTQ_URL={http_url(layouts)}",
             *_steps(),
             "raftq cluster",
             f"{kill:<16}  # kills {leader}, the leader: {consequence}",

@@ -54,6 +54,7 @@ class Child:
         self.is_node, self._http = http is not None, http
         self._command = [sys.executable, "-m", *command]
         self._folder = folder
+        self.last_log_line = ""
         self._process: Process | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -87,7 +88,7 @@ class Child:
             limit=MAX_LINE_BYTES,
         )
         os.close(read_end)
-        self._process = process
+        self._process, self.last_log_line = process, ""
         self._spawn_task(self._watch(process, write_end, on_exit))
         if process.stderr is not None:
             self._spawn_task(self._relay_log(process.stderr))
@@ -146,6 +147,12 @@ class Child:
             with suppress(ProcessLookupError):
                 self._process.kill()
 
+    async def kill_and_wait(self) -> None:
+        """Send SIGKILL, and wait until ``on_exit`` has been called and the whole log has been shown."""
+        self.kill()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
     def _spawn_task(self, coroutine: "asyncio._CoroutineLike[None]") -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
@@ -159,7 +166,24 @@ class Child:
 
     async def _relay_log(self, reader: asyncio.StreamReader) -> None:
         while line := await _read_line(reader):
-            click.echo(f"{self.name}: {line.decode(errors='replace').rstrip()}", err=True)
+            self.last_log_line = line.decode(errors="replace").rstrip()
+            click.echo(f"{self.name}: {self.last_log_line}", err=True)
+
+
+async def start_nodes(nodes: Sequence[Child], on_exit: Callable[[Child, int], None]) -> None:
+    """Start nodes, and wait until all are ready.
+
+    Raises:
+        StartError: that of the first node that failed.
+    """
+    for node in nodes:
+        await node.start(on_exit)
+    try:
+        async with asyncio.TaskGroup() as group:
+            for node in nodes:
+                group.create_task(node.wait_until_ready())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
 
 
 async def _read_line(reader: asyncio.StreamReader) -> bytes:

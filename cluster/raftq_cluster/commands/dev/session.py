@@ -1,7 +1,8 @@
 """Run the processes of ``raftqd dev``: nodes, a sample worker and three tasks.
 
 If a process exits, ``raftqd dev`` reports that, and the others continue. SIGUSR1 restarts the processes that have
-exited. On Ctrl-C, or when the last node exits, ``raftqd dev`` stops everything.
+exited. On Ctrl-C, or when the last node exits, ``raftqd dev`` stops everything. With ``--faults``, only the nodes
+run, and :mod:`raftq_cluster.commands.dev.faults` controls them.
 """
 
 import asyncio
@@ -28,9 +29,14 @@ from raftq_cluster.commands.dev.addresses import (
     NodeLayout,
     check_options,
     cluster_url,
+    http_url,
     reserve_ports,
+    reserve_routes,
 )
-from raftq_cluster.commands.dev.processes import START_TIMEOUT_S, Child
+from raftq_cluster.commands.dev.fault_commands import serve_commands
+from raftq_cluster.commands.dev.faults import Faults
+from raftq_cluster.commands.dev.processes import START_TIMEOUT_S, Child, start_nodes
+from raftq_cluster.commands.dev.proxies import Proxies
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.settings import Address
 
@@ -56,6 +62,9 @@ def run_dev(options: DevOptions) -> int:
     with _data_folder(options) as folder, reserve_ports(options, folder) as layouts:
         if options.shards > 1:
             _write_shards(folder / _SHARDS_FILE, layouts)
+        if options.faults:
+            with reserve_routes(layouts) as routes:
+                return asyncio.run(Session(options, layouts, Proxies(routes)).run())
         return asyncio.run(Session(options, layouts).run())
 
 
@@ -94,16 +103,19 @@ def _tmpfs_folder(nodes: int) -> Path | None:
 
 
 class Session:
-    """All processes of one ``raftqd dev``."""
+    """All processes of one ``raftqd dev``. With ``--faults``, the nodes are behind ``proxies``."""
 
-    def __init__(self, options: DevOptions, layouts: list[NodeLayout]) -> None:
+    def __init__(
+        self, options: DevOptions, layouts: list[NodeLayout], proxies: Proxies | None = None
+    ) -> None:
         self._options = options
         self._layouts = layouts
         self._url = cluster_url(layouts)
         if options.processes == 1:
             self._nodes = [_single_node(options, layouts[0])]
         else:
-            self._nodes = [_cluster_node(options, layout, layouts) for layout in layouts]
+            self._nodes = [_cluster_node(options, layout, layouts, proxies) for layout in layouts]
+        self._faults = None if proxies is None else Faults(self._nodes, proxies)
         self._worker = Child(
             "the worker",
             ["raftq.cli", "work", messages.QUEUE, "--handler", _HANDLER, "--url", self._url],
@@ -135,7 +147,8 @@ class Session:
             loop.add_signal_handler(number, self._on_stop_signal)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup makes us ignore SIGHUP
             loop.add_signal_handler(signal.SIGHUP, self._on_stop_signal)
-        loop.add_signal_handler(signal.SIGUSR1, self._restart_exited)
+        if self._faults is None:
+            loop.add_signal_handler(signal.SIGUSR1, self._restart_exited)
 
     def _on_stop_signal(self) -> None:
         if self._stopping.is_set():  # a second signal: the user does not want to wait
@@ -145,14 +158,11 @@ class Session:
 
     async def _start_and_watch(self) -> int:
         """Start the nodes and the worker, print the welcome message, and watch the processes. Return the exit code."""
-        for node in self._nodes:
-            await node.start(self._on_exit)
-        try:
-            async with asyncio.TaskGroup() as group:
-                for node in self._nodes:
-                    group.create_task(node.wait_until_ready())
-        except ExceptionGroup as errors:  # the command reports a single StartError
-            raise errors.exceptions[0] from None
+        if self._faults is not None:
+            async with self._faults.running():
+                await serve_commands(self._faults, http_url(self._layouts))
+            return 0
+        await start_nodes(self._nodes, self._on_exit)
         await _put_samples(self._url)
         await self._worker.start(self._on_exit)
         pids = [node.pid for node in self._nodes]
@@ -194,16 +204,18 @@ class Session:
 
 def _single_node(options: DevOptions, layout: NodeLayout) -> Child:
     """Return the child process for the only node, not yet started."""
-    command = _node_command(layout, log_level="warning")
+    command = _node_command(layout, None, log_level="warning")
     command += ["--backend", "memory"] if options.memory else ["--data-dir", str(layout.data_dir)]
     return Child(layout.node_id, command, folder=layout.data_dir, http=layout.http)
 
 
-def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLayout]) -> Child:
+def _cluster_node(
+    options: DevOptions, layout: NodeLayout, layouts: list[NodeLayout], proxies: Proxies | None
+) -> Child:
     """Return the child process for one of several nodes, not yet started. Create their secret if it is missing."""
     folder = layout.data_dir.parent
     # Hide the warnings about lost peers, because killing nodes is what the development cluster is for.
-    command = _node_command(layout, log_level="error")
+    command = _node_command(layout, proxies, log_level="error")
     command += ["--data-dir", str(layout.data_dir)]
     if options.shards > 1:
         command += ["--shards", str(folder / _SHARDS_FILE), "--shard", layout.shard]
@@ -214,10 +226,14 @@ def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
     return Child(layout.node_id, command, folder=folder, http=layout.http)
 
 
-def _node_command(layout: NodeLayout, *, log_level: str) -> list[str]:
+def _node_command(layout: NodeLayout, proxies: Proxies | None, *, log_level: str) -> list[str]:
     """Return the module to run, and the flags that every node gets."""
     logging = ["--log-level", log_level, "--log-format", "text"]
     addresses = ["--http", str(layout.http), "--text", str(layout.text), "--peer", str(layout.peer)]
+    if proxies is not None:
+        # A client that takes addresses from the member list must reach the proxies, too.
+        advertised = ["--http-advertise", str(layout.http), "--text-advertise", str(layout.text)]
+        addresses = [*proxies.flags(layout.node_id), *advertised]
     return ["raftq_cluster", "--node-id", layout.node_id, *logging, *addresses]
 
 
