@@ -73,7 +73,7 @@ class LocalCluster:
         return Partition(name, self.heal)
 
     def cut(self, source: str, target: str) -> Partition:
-        """Stop the data from ``source`` to ``target``, but not that in the other direction. Either may be ``"clients"``."""
+        """Stop the data from ``source`` to ``target``, in this direction only. Either may be ``"clients"``."""
         name, _ = self._command("cut", source, target)
         return Partition(name, self.heal)
 

@@ -102,3 +102,11 @@ async def test_wait_until_ready_reports_the_cause_of_a_timeout(tmp_path, monkeyp
                 await child.wait_until_ready()
         finally:
             await child.stop()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "shards", "reason"), [(1, 1, "pass --nodes 3"), (3, 2, "--shards is not allowed")]
+)
+def test_check_options_refuses_faults_without_exactly_one_cluster(nodes, shards, reason):
+    with pytest.raises(StartError, match=reason):
+        check_options(ONE_NODE._replace(faults=True, nodes=nodes, shards=shards))

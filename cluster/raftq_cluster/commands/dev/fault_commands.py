@@ -56,7 +56,7 @@ async def execute(faults: Faults, line: str) -> str:
 
 
 async def _read_line() -> str:
-    """Return the next line of stdin; "" at its end. A daemon thread reads it, so that Ctrl-C need not wait for input."""
+    """Return the next line of stdin; "" at its end. A daemon thread reads it, so that Ctrl-C need not wait."""
     result: Future[str] = Future()
     result.set_running_or_notify_cancel()
 
