@@ -140,6 +140,8 @@ class MemberStatuses:
         self._report_fields: dict[str, dict[str, Any]] = {}
         # The reports that peers have forwarded for other members: forwarding peer -> member id -> report.
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}
+        # Since when this node has expected a member's reports: its own start, or when it first saw that member.
+        self._expected_since_s = dict.fromkeys(engine.consensus.peers(), self._started_s)
         self._disk_states: dict[str, _DiskState] = {}
         # When each member's disk state last changed. A member is absent until the first change.
         self._disk_changed_s: dict[str, float] = {}
@@ -167,7 +169,7 @@ class MemberStatuses:
         is_left_out = self._engine.outage and self._has_any_leader()
         self._outage_ticks = self._outage_ticks + 1 if is_left_out else 0
         self._engine.consensus.broadcast(self._status_update())
-        known = self._reports.keys() | self._disk_states.keys()
+        known = self._reports.keys() | self._disk_states.keys() | self._expected_since_s.keys()
         for id_ in known - {member.id for member in self._engine.members}:
             # Forget a non-member only once it stops sending reports. It may be a new member that this node's lagging
             # log does not list yet.
@@ -185,6 +187,7 @@ class MemberStatuses:
         self._clocks.forget(id_)
         for reports in (self._reports, self._report_fields, self._relayed_by):
             reports.pop(id_, None)
+        self._expected_since_s.pop(id_, None)
         self._disk_states.pop(id_, None)
         self._disk_changed_s.pop(id_, None)
 
@@ -396,10 +399,12 @@ class MemberStatuses:
 
     def is_lost(self, peer: str) -> bool:
         """Return whether another member has sent no report for too long."""
-        # Count the silence only from this node's start. Otherwise all members would be lost until their first report.
-        heard_s = max(self._reports.get(peer, _NO_REPORT).at_s, self._started_s)
+        now_s = self._monotonic()
+        # Without this bound, a member would be lost until its first report: after it is added, and after each start.
+        expected_since_s = self._expected_since_s.setdefault(peer, now_s)
+        heard_s = max(self._reports.get(peer, _NO_REPORT).at_s, expected_since_s)
         limit_s = LOST_S if self._engine.is_connected(peer) else LOST_DISCONNECTED_S
-        return self._monotonic() - heard_s > limit_s
+        return now_s - heard_s > limit_s
 
     def _role_of(self, member: Member) -> str:
         is_me = member.id == self._me

@@ -18,6 +18,7 @@ from raftq_cluster.backends.member_changes import (
     ReplaceMember,
     TransferLeadership,
 )
+from raftq_cluster.backends.raft.health.member_status import LOST_S
 from raftq_cluster.backends.raft.membership.admin import REPLACE_S
 from raftq_cluster.backends.raft.membership.changes import CHANGE_S
 from raftq_cluster.backends.raft.membership.plans import JoinCluster
@@ -91,6 +92,19 @@ async def test_add_member_as_learner_votes_only_after_promotion(three: RaftClust
     assert "n4" not in voters(three, three.leader())
     await leader.change_members(PromoteMember("n4"))
     assert "n4" in voters(three, three.leader())
+
+
+async def test_add_member_shows_new_node_as_lost_only_after_its_own_silence(
+    three: RaftCluster,
+) -> None:
+    await asyncio.sleep(LOST_S + 1)
+    leader = three.backends[three.leader()]
+    starting = await wait_with(three, "n4")
+    await leader.change_members(AddMember(three.addresses["n4"], voter=False))
+    assert leader.status().members[-1].role == "learner"
+    await starting
+    await three.stop("n4")
+    await three.until(lambda: leader.status().members[-1].role == "lost")
 
 
 async def test_add_member_is_idempotent(three: RaftCluster) -> None:
