@@ -413,6 +413,13 @@ async def test_network_rejects_plaintext_on_tls_port(nodes, ca):
         await plain.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
 
 
+async def test_ask_with_tls_names_the_flags_that_a_plaintext_node_lacks(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
+    plain = await nodes("n2")
+    with pytest.raises(PeerRequestError, match="give --peer-cert, --peer-key and --peer-ca to all"):
+        await one.network.ask(plain.network.address, b"q", timeout_s=WAIT_S)
+
+
 async def test_start_reports_unusable_certificate(ca, tmp_path):
     good = ca.certify("n1")
     for flag, path in (("key", tmp_path / "no"), ("ca", good.key)):
