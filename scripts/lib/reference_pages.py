@@ -98,7 +98,7 @@ explain how to use them.
 
 A field whose type includes `UnsetType` is `msgspec.UNSET`, which is false, if it has no value.
 """
-_COMMON: Final[frozenset[str | None]] = frozenset({"output", "columns"})
+_COMMON: Final[frozenset[str]] = frozenset({"--output", "--columns"})
 
 
 def pages() -> Iterator[tuple[str, str]]:
@@ -242,10 +242,10 @@ def _default(option: Option) -> str:
 
 
 def _commands(group: LazyGroup) -> Iterator[str]:
-    common = _COMMON.union(param.name for param in group.params)
+    common = _COMMON.union(*(param.opts for param in group.params))
     yield from ("## Options of most commands", "")
     put = load(Entry("put", ""))
-    yield from _options([*group.params, *(p for p in put.params if p.name in _COMMON)])
+    yield from _options([*group.params, *(p for p in put.params if _COMMON.intersection(p.opts))])
     for title, section in group.sections.items():
         yield from (f"## {title}", "")
         for name in section:
@@ -254,7 +254,7 @@ def _commands(group: LazyGroup) -> Iterator[str]:
             yield from _command(f"raftq {name}", command, common)
 
 
-def _command(path: str, command: click.Command, common: frozenset[str | None]) -> Iterator[str]:
+def _command(path: str, command: click.Command, common: frozenset[str]) -> Iterator[str]:
     context = click.Context(command, info_name=path)
     usage = " ".join(["", *command.collect_usage_pieces(context)])
     yield from (
@@ -267,7 +267,7 @@ def _command(path: str, command: click.Command, common: frozenset[str | None]) -
     )
     if isinstance(command, Subcommand) and command.examples:
         yield from (*(f"    {example}" for example in command.examples), "")
-    yield from _options(param for param in command.params if param.name not in common)
+    yield from _options(param for param in command.params if common.isdisjoint(param.opts))
     for name, child in _children(command, context):
         yield from _command(f"{path} {name}", child, common)
 
