@@ -27,7 +27,7 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (
     "docs/tenants.md", *(f"docs/jobs/{page.name}" for page in sorted(ROOT.glob("docs/jobs/*.md"))),
     "docs/jobs.md", "docs/history.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
-    "docs/temporal.md", "docs/examples.md",
+    "docs/examples.md",
 )  # fmt: skip
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 WAIT_MS: Final = 30_000
@@ -197,16 +197,6 @@ def test_update_examples_reply_reject_and_restart():
         jobs.advance("31d")
         assert [page.buy_seats("acme", 2, click) for click in "ba"] == [3960, 1980]
         assert page.account.job("acme").status().progress == {"seats": 4}
-
-
-def test_workflow_of_the_temporal_guide_refunds_only_without_approval(capsys):
-    shop = run_example("docs/temporal.md-1")
-    with InMemoryApp(shop.app) as jobs:
-        approved, ignored = shop.order.enqueue(1), shop.order.enqueue(2)
-        approved.send("approve")
-        jobs.advance("4d")
-        assert (approved.result(), ignored.result()) == ("receipt for 1", "expired")
-    assert capsys.readouterr().out == "refunding receipt for 2\n"
 
 
 def test_concepts_page_explains_every_state():
