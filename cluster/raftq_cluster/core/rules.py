@@ -101,6 +101,16 @@ RETRY_POLICY: Final = Feature(
     "Queues have a retry policy, and a completion can ask for a retry.",
     ("Settings.attempts", "Settings.backoff_ms", "ChangeOptions.retries"),
 )
+UNDO: Final = Feature(
+    3,
+    "Cancellations and bulk deletions can be undone.",
+    (
+        "Settings.undo_ms",
+        "OptionalFields.was_due",
+        "OptionalFields.reason_code=deleted",
+        "Change.reason_code=deleted",
+    ),
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -126,4 +136,5 @@ FEATURES: Final[Sequence[Feature]] = (
     FULL_STORE_DRAINS,
     GUARDS_MESSAGES,
     RETRY_POLICY,
+    UNDO,
 )

@@ -59,7 +59,9 @@ class VerbRouter:
                 version
             ):
                 raise refusal_of(IN_TRANSIT) from None
-            if rule.writes and CODES[refusal.code].retryable:
+            # A bulk action in one shard reports a full store only if it has changed nothing.
+            is_definite = refusal.code == "store_full" and rule.merge is None
+            if rule.writes and CODES[refusal.code].retryable and not is_definite:
                 raise Refusal(
                     UNKNOWN, f"some shards may have applied the request: {refusal.detail}"
                 ) from None

@@ -186,3 +186,19 @@ async def test_problems_report_unused_subscription_in_another_shard():
         clock.jump(3_600_000)
         problems = (await ask(service, "problems")).problems
         assert [it.queue for it in problems if it.kind == "subscription_unused"] == [MAIL]
+
+
+async def test_undo_of_parked_message_sends_only_the_copy_that_it_owes():
+    async with raft() as service:
+        await ask(service, "configure", pattern="/shop/*", undo_ms=60_000)
+        await ask(service, "configure", pattern=POINTS, max_tasks=1)
+        for queue in (MAIL, POINTS):
+            await ask(service, "subscribe", topic=PAID, queue=queue)
+        await publish(service, "first", "parked")
+        assert await received(service, MAIL, 2) == ["first", "parked"]
+        deletion = await ask(service, "delete_tasks", queue=PAID)
+        assert deletion.undoable == 1
+        await ask(service, "configure", pattern=POINTS)
+        await ask(service, "requeue", path="/shop", state="cancelled", since=deletion.before)
+        assert await received(service, POINTS, 2) == ["first", "parked"]
+        assert (await ask(service, "claim", queues=[MAIL])).tasks == []

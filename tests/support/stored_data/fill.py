@@ -179,7 +179,10 @@ def leave_waiting(client: raftq.Client) -> None:
 
 
 def run_format_3(client: raftq.Client) -> None:
-    """Store a held subscription, a retry policy, and in a full prefix a leading run and a pruned job."""
+    """Store a kept deletion, a held subscription, a retry policy, and a full prefix's leading run and pruned job."""
+    client.configure("/plain/undo", undo="7d")
+    client.put("/plain/undo", 1, id="deleted", delay="1d")
+    client.delete_tasks(queue="/plain/undo")
     client.subscriptions.add("/held/raftq-topics/paid", "/held/mail", in_code=True)
     client.subscriptions.delete("/held/raftq-topics/paid", "/held/mail")
     client.configure("/retried/*", attempts=5, backoff="2s")

@@ -71,7 +71,7 @@ def test_cancel_of_app_lets_no_workflow_catch_the_cancellation_of_its_child():
         jobs.advance()
         assert (fallbacks, [it.status().state for it in handles]) == ([], ["cancelled"] * 3)
         assert (said, len(list(app.jobs("cancelled")))) == (
-            "3 tasks cancelled\ncancellation of 3 workflows requested\n",
+            "3 tasks cancelled\ncancellation of 3 workflows requested\nthis is final\n",
             6,
         )
 

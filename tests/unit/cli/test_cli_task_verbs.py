@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 from msgspec import Raw
-from tests.support.client.raftq_command import invoke, queue, task
+from tests.support.client.raftq_command import Opened, invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Delete, Insert, Modified, Renewed, Target
 from raftq.model.values import decode_json
+from raftq.testing import MemoryQueue
 from raftq.wire.documents import DroppedProgress, Lost
 from raftq.wire.formats import encode
 
@@ -358,7 +359,7 @@ def test_release_counts_no_attempt():
 
 def test_rm_deletes_named_tasks():
     client = RecordingClient()
-    assert invoke(client, "rm", "a@1").err == "1 task deleted\n"
+    assert invoke(client, "rm", "a@1").err == "1 task deleted\nthis is final\n"
     assert client.asked("modify")[0]["deletes"] == [Delete("a", 1)]
 
 
@@ -368,24 +369,30 @@ def test_rm_requires_either_tasks_or_queue(arguments):
 
 
 def emptied(*arguments):
-    client = RecordingClient(queues=[queue(tasks=3, claimed=1)])
-    return client, invoke(client, "rm", "--queue", "emails", *arguments)
+    """Run ``rm --queue`` on three tasks, of which one is claimed. Return how many remain, and the result."""
+    store = MemoryQueue()
+    with store.client() as client:
+        client.put_many([Insert("emails")] * 3)
+        client.claim("emails")
+        ran = invoke(Opened(store), "rm", "--queue", "emails", *arguments)
+        return len(client.tasks("emails")), ran
 
 
 def test_rm_queue_requires_confirmation_and_shows_count():
-    client, ran = emptied()
+    left, ran = emptied()
     assert ran.code == 2
     assert "Delete 2 tasks of emails?" in ran.err
-    assert client.asked("reply") == []
+    assert left == 3
 
 
 def test_rm_queue_dry_run_counts_without_deleting():
-    client, ran = emptied("--dry-run")
+    left, ran = emptied("--dry-run")
     assert ran.err.splitlines() == [
         "dry run, nothing was changed: 2 tasks would be deleted from emails",
         "1 task was skipped, because it is claimed",
+        "this is final",
     ]
-    assert client.asked("reply") == []
+    assert left == 3
 
 
 def test_rm_queue_exits_4_when_empty():

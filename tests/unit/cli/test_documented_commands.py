@@ -146,6 +146,7 @@ COMPUTED = {
     "rm.py": [f"raftq cancel X {FILTERS} --state X"],
     "task_problems.py": [f"raftq {it} X --err X --error X --all" for it in ("requeue", "fork")],
     "topics.py": ["raftq history X --text X"],
+    "undo_advice.py": ["raftq requeue X --state X --since X --group X --key-prefix X"],
     "waiting_reasons.py": [
         "raftq queues set X --group X --max-running X --max-running-per-group X --rate X --order X",
         "raftq queues resume X --group X",

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 import pytest
-from tests.support.in_process.shard_pair import do, joined_shards, moved
+from tests.support.in_process.shard_pair import client_of, do, joined_shards, moved
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.task_table import configure
 from tests.support.waiting import until
@@ -121,6 +121,16 @@ async def test_read_that_earlier_version_does_not_know_names_the_shard_to_upgrad
         link = shards.nodes["main"].router.shard("mail")
         with pytest.raises(Refusal, match="the shard mail runs an earlier version"):
             await link.read(queries.QueueSettings("/mail"))
+
+
+async def test_cancel_does_not_ask_earlier_version_for_its_room(monkeypatch):
+    async with joined_shards(mail="mail") as shards:
+        await restart_mail(shards, FIRST)
+        monkeypatch.delitem(wire.QUERIES, "Keeping")
+        client = client_of(shards["main"])
+        await client.put("/mail/send", id="a")
+        (result,) = await client.jobs.cancel(path="/mail")
+        assert (result.outcome, result.undoable) == ("cancelled", False)
 
 
 async def test_read_ignores_fields_that_only_other_shard_knows(monkeypatch):

@@ -47,7 +47,8 @@ def command(
     A job is kept as cancelled, and the jobs that need its success are cancelled too. A workflow
     first finishes its running steps, and runs its compensations. That needs a free worker, and the
     end of any pause. Its children under PATH are cancelled at once, unless they have an undo. Any
-    other task is deleted if a worker holds it, or if its queue is not named APP/FUNCTION.
+    other task is deleted if a worker holds it, or if its queue is not named APP/FUNCTION and lacks
+    the setting undo. The command says how to undo what it has done, or that it is final.
     """
     from raftq.cli.job_actions import Tally, fields_of
     from raftq.wire.jobs import CHANGED, CancelRequest
@@ -76,6 +77,7 @@ def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest")
     from msgspec.structs import replace
 
     from raftq.cli.job_actions import Tally
+    from raftq.cli.undo_advice import outlook
     from raftq.wire.jobs import CHANGED
 
     if invocation.dry_run or invocation.yes:
@@ -84,6 +86,7 @@ def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest")
     preview.send(invocation, client, replace(request, dry_run=True))
     if count := sum(preview.outcomes[outcome] for outcome in CHANGED):
         group = f"the group {request.group!r} in " if request.group else ""
+        invocation.say(outlook(count, preview.undoable))
         invocation.confirm(
             f"Cancel {'1 job' if count == 1 else f'{count} jobs'} of {group}{request.path}?"
         )

@@ -38,7 +38,11 @@ if TYPE_CHECKING:
 @click.option(
     "--queue", callback=not_empty, metavar="QUEUE", help="Delete every task of this queue."
 )
-@click.option("--force", is_flag=True, help="Also delete workflows, without their compensations.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also delete workflows, without their compensations, and keep nothing for an undo.",
+)
 @filter_options()
 @claimant_option
 @yes_option
@@ -57,7 +61,8 @@ def command(
     """Delete tasks. Tasks claimed by another client are refused, and so are workflows that have started and not ended.
 
     With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
-    kept, and so are those that are inserted or changed meanwhile.
+    kept, and so are those that are inserted or changed meanwhile. If the queue has the setting undo, the command
+    prints how to restore the tasks. Any other deletion is final.
 
     With --group, it likewise deletes that group's jobs in all states, from the app or function
     PATH. An app's path includes the group's schedules. Unfinished workflows, their children and their
@@ -66,6 +71,7 @@ def command(
     from raftq.cli.job_actions import fields_of
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
+    from raftq.cli.undo_advice import outlook
     from raftq.model.tasks import Delete
     from raftq.wire.jobs import DeleteTasksRequest
 
@@ -100,6 +106,7 @@ def command(
             idempotency_key=invocation.idempotency_key,
         )
         report_count(invocation, len(targets), "deleted")
+        invocation.say(outlook(len(targets), 0))
         return OK
 
 
@@ -109,6 +116,7 @@ def _purge_group(invocation: Invocation, client: "Client", request: "DeleteTasks
 
     from raftq.cli.job_actions import run_bulk
     from raftq.cli.reports import report_count
+    from raftq.cli.undo_advice import preview_deletion
 
     place, group = request.path or request.queue or "", request.group or ""
     found = run_bulk(invocation, client, replace(request, dry_run=True))
@@ -119,9 +127,11 @@ def _purge_group(invocation: Invocation, client: "Client", request: "DeleteTasks
     action = f"deleted from {place}"
     if invocation.dry_run or not found.count:
         report_count(invocation, found.count, action)
+        preview_deletion(invocation, found)
         return _report_remaining(invocation, replace(found, count=0), request)
     tasks = "1 task" if found.count == 1 else f"{found.count} tasks"
     schedules = ", including any schedules there" if request.path else ""
+    preview_deletion(invocation, found)
     invocation.confirm(f"Delete {tasks} of the group {group!r} in {place}{schedules}?")
     run_bulk(invocation, client, replace(request, before=found.before), action)
     # Count again, because a task can have moved to a queue that the deletion had passed.
@@ -156,19 +166,23 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
 
     from raftq.cli.job_actions import run_bulk
     from raftq.cli.reports import report_claimed, report_count
+    from raftq.cli.undo_advice import preview_deletion
+    from raftq.wire.jobs import BulkReply
 
     queue = request.queue or ""
 
-    def count_tasks() -> tuple[int, int]:
+    def count_tasks() -> BulkReply:
         """Count the unclaimed and the claimed tasks, and exclude from the request those that come later."""
         request.before = client.time()
         stats = client.queues(exact=[queue], limit=1)
-        if stats and request.filters():  # a filter needs a scan
-            found = run_bulk(invocation, client, replace(request, dry_run=True))
-            return found.count, found.claimed
-        return (stats[0].tasks - stats[0].claimed, stats[0].claimed) if stats else (0, 0)
+        is_previewed = invocation.dry_run or not invocation.yes
+        if stats and (is_previewed or request.filters()):  # dependents and filters need a scan
+            return run_bulk(invocation, client, replace(request, dry_run=True))
+        tasks, claimed = (stats[0].tasks, stats[0].claimed) if stats else (0, 0)
+        return BulkReply(count=tasks - claimed, workflows=0, claimed=claimed, before=request.before)
 
-    count, claimed = count_tasks()
+    found = count_tasks()
+    count, claimed = found.count, found.claimed
     if not count:
         invocation.say(f"nothing to delete in {queue}")
         report_claimed(invocation, claimed)
@@ -176,10 +190,12 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
     if invocation.dry_run:
         report_count(invocation, count, f"deleted from {queue}")
         report_claimed(invocation, claimed)
+    preview_deletion(invocation, found)
+    if invocation.dry_run:
         return OK
     invocation.confirm(f"Delete {count} task{'' if count == 1 else 's'} of {queue}?")
     # The queue may have changed during the prompt.
-    new_count = count if invocation.yes else count_tasks()[0]
+    new_count = count if invocation.yes else count_tasks().count
     if new_count != count:
         invocation.say(
             f"nothing was deleted, because there are {new_count} such tasks now: run it again"

@@ -35,14 +35,18 @@ from raftq.wire.task_logs import LogsRequest
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.apis.jobs import rules
 from raftq_cluster.apis.jobs.ancestry import MAX_DEPTH, Ancestry
+from raftq_cluster.apis.jobs.keeping import NO_ROOM, keeping_in, takes_room
 from raftq_cluster.apis.jobs.listing import ACTIVE, Cursor, Listing, States, filter_of
 from raftq_cluster.apis.jobs.rules import Plan
 from raftq_cluster.apis.kinds import Call
 from raftq_cluster.backends.text_search import has_words
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
+from raftq_cluster.core.features import upgrade_note
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.outcomes import DEPEND, Modified, Refused
+from raftq_cluster.core.queries import KeepingRow
+from raftq_cluster.core.rules import UNDO
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.names import (
@@ -352,8 +356,7 @@ class _Action(ABC):
             if isinstance(outcome, Refused):
                 return False
             responses.checked(outcome, self._index, Modified)
-        name = step.plan.result.outcome
-        self._results |= {task.id: api.ActionResult(id=task.id, outcome=name) for task in tasks}
+        self._results |= {task.id: replace(step.plan.result, id=task.id) for task in tasks}
         return True
 
     def _key_of(self, step: _Step, attempt: int) -> str:
@@ -409,6 +412,7 @@ def _summarized(reply: api.ActionReply, max_results: int) -> api.ActionReply:
     for result in results:
         counts[result.outcome] = count = counts.get(result.outcome, 0) + 1
         reply.needs_fork += result.needs_fork
+        reply.undoable += result.undoable
         if count <= max_results:
             reply.results.append(result)
     return reply
@@ -424,7 +428,8 @@ def _check(request: api.ActionRequest) -> None:
         check_queue(request.queue, "queue")
     if request.key and (request.ids or not request.queue):
         raise Refusal("invalid", "key needs queue, and cannot be combined with ids", field="key")
-    has_filter = request.path or request.state or request.cursor or request.filters()
+    has_state = request.state and not _is_undo(request)
+    has_filter = request.path or has_state or request.cursor or request.filters()
     if (request.ids or request.key) and has_filter:
         detail = "ids and key cannot be combined with path, state, a filter or cursor"
         raise Refusal("invalid", detail, field="ids")
@@ -432,9 +437,16 @@ def _check(request: api.ActionRequest) -> None:
         raise Refusal("invalid", "ids, queue or path must be given", field="ids")
 
 
+def _is_undo(request: api.ActionRequest) -> bool:
+    return isinstance(request, api.RequeueRequest) and request.state == "cancelled"
+
+
 def _permission_for(modification: wire.ModifyRequest, task: wire.Task) -> int:
     """Return the permission that a modification needs on the queue of its task."""
-    stays = any(change.queue in (UNSET, task.queue) for change in modification.changes)
+    stays = any(
+        change.queue in (UNSET, task.queue) and change.reason_code != "deleted"
+        for change in modification.changes
+    )
     return permissions.CHANGE if stays else permissions.DELETE
 
 
@@ -468,6 +480,9 @@ class _Cancel(_Action):
         super().__init__(call, client, request)
         # The ancestor workflows of the selected tasks. They are read only if the request selects by a filter.
         self._ancestry = Ancestry()
+        self._keeping: dict[str, KeepingRow] = {}  # a cache, by queue
+        # How many tasks of this page would take more memory as cancelled. It stays 0 without a filter.
+        self._room_needed = 0
 
     def _passes(self) -> Sequence[States]:
         state = self._request.state
@@ -503,6 +518,7 @@ class _Cancel(_Action):
         # A listing also has the errors in which ``err`` is a part of a longer word.
         tasks = [task for task in tasks if has_words(task.err, self._filter.err)]
         listed = {task.id for task in tasks}
+        self._room_needed = sum(map(takes_room, tasks))
         await ancestry.read(self._reader, tasks)
         # Collect the tasks to cancel first: blocked tasks and ancestors. A blocked task could start to run if its
         # dependency were cancelled earlier.
@@ -565,11 +581,11 @@ class _Cancel(_Action):
             # declared its function, so take the kind from the queue.
             queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
             task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
-        plan = rules.cancellation(task, self._request)
+        plan = await self._cancellation(task)
         # Newer tasks with the same key may be waiting to replace this task. Cancel them in the same modification, so
         # that none of them starts.
         for replacement in self._replacements:
-            more = rules.cancellation(replacement, self._request).modification
+            more = (await self._cancellation(replacement)).modification
             if (
                 plan.modification
                 and more
@@ -587,6 +603,27 @@ class _Cancel(_Action):
             return plan._replace(result=rules.cancel_requested(task))
         return plan
 
+    async def _cancellation(self, task: wire.Task) -> Plan:
+        """Plan a cancellation. If the store has no room to keep this page, delete or refuse the task instead."""
+        if task.queue not in self._keeping:
+            self._keeping[task.queue] = await keeping_in(self._reader, task.queue)
+        keeping = self._keeping[task.queue]
+        plan = rules.cancellation(task, self._request, keeping)
+        if (
+            self._room_needed <= keeping.room
+            or not takes_room(task)
+            or plan.result.outcome != "cancelled"
+        ):
+            return plan
+        if task.kind == "workflow" and await self._has_journal(
+            task
+        ):  # a fork, which has steps to compensate
+            return plan
+        if keeping.undo_ms or not await self._allows(permissions.DELETE, task.queue):
+            self._obstacle = self._obstacle or Refusal("store_full", NO_ROOM)
+            return rules.refused(task.id, NO_ROOM)
+        return rules.deletion(task, self._request)
+
     async def _has_journal(self, task: wire.Task) -> bool:
         try:
             return bool((await self._read("logs", LogsRequest(id=task.id))).journal.end)
@@ -599,7 +636,8 @@ class _Cancel(_Action):
         if after is None:
             return api.ActionResult(id=step.plan.result.id, outcome="deleted")
         if after.cancelled:
-            return api.ActionResult(id=after.id, outcome="cancelled")
+            undoable = bool(after.was_due) or step.plan.result.undoable
+            return api.ActionResult(id=after.id, outcome="cancelled", undoable=undoable)
         # ``step.task`` and ``after`` can be different tasks if the client has retried a request that selects by key.
         # Then ``after`` is the task that the original request changed, and ``step.task`` is a newer task with that key.
         return rules.cancel_requested(
@@ -614,9 +652,8 @@ class _Requeue(_Action):
     def _passes(self) -> Sequence[States]:
         state = self._request.state
         if state not in (UNSET, "failed", "retrying"):
-            raise Refusal(
-                "invalid", "a filter requeues only failed and retrying jobs", field="state"
-            )
+            detail = "a filter requeues only failed, retrying and cancelled jobs"
+            raise Refusal("invalid", detail, field="state")
         return [(state,) if state else ("failed", "retrying")]
 
     def _is_later(self, task: wire.Task, before: int) -> bool:
@@ -666,6 +703,19 @@ class _Requeue(_Action):
         return api.ActionResult(id=step.name if after is None else after.id, outcome="requeued")
 
 
+class _Undo(_Requeue):
+    """Executes a ``requeue`` request with the state ``cancelled``."""
+
+    def _passes(self) -> Sequence[States]:
+        if not self._request.since:
+            detail = "the state cancelled needs since, or it would also undo older cancellations"
+            raise Refusal("invalid", detail, field="since")
+        return [("cancelled",)]
+
+    async def _plan(self, task: wire.Task) -> Plan:
+        return rules.undo(task, self._request)
+
+
 async def cancel(
     call: Call, client: ServiceApi, document: api.CancelRequest
 ) -> tuple[int, api.ActionReply]:
@@ -682,4 +732,8 @@ async def requeue(
     """Requeue the selected tasks. Raises as :func:`cancel`."""
     if document.to:
         check_queue(document.to, "to")
-    return await _Requeue(call, client, document).run()
+    if not _is_undo(document):
+        return await _Requeue(call, client, document).run()
+    if client.status().log_format < UNDO.log_format:
+        raise Refusal("invalid", upgrade_note([UNDO]), field="state")
+    return await _Undo(call, client, document).run()

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftq.wire import jobs as api
 from raftq.wire.names import is_done_queue, role_of
 from raftq_cluster.apis.jobs.ancestry import is_cleanup
+from raftq_cluster.apis.jobs.keeping import NO_ROOM, keeping_in
 from raftq_cluster.apis.jobs.listing import MAX_PAGES, filter_of
 from raftq_cluster.apis.jobs.queue_walk import QueueWalk, at_path
 from raftq_cluster.apis.kinds import Call
@@ -24,6 +25,7 @@ from raftq_cluster.backends.text_search import has_words
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import WORKFLOW, owes_outcome
+from raftq_cluster.core.handlers.undo import is_undoable
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.tables.task_state import has_holder
 from raftq_cluster.service.api import ServiceApi
@@ -35,6 +37,7 @@ from raftq_cluster.service.refusals import Refusal
 BATCH_DELETES: Final = 1_000
 BATCH_MOVES: Final = 200
 BATCHES: Final = 10  # the most batches that one request processes
+DELETED: Final = "it was deleted"  # the ``Task.cancelled`` of a task that is kept for an undo
 
 
 async def delete_tasks(
@@ -44,6 +47,8 @@ async def delete_tasks(
     check_key_prefix(request.key_prefix or "")
     if request.path:
         return await _delete_under(call, client, request)
+    if not (request.force or request.group) and await _has_undo(client, request.queue or ""):
+        return await _KeptDeletion(client, request).run(BATCH_MOVES)
     options = op.DeleteOptions(force=True) if request.force else None
 
     def modify_of(rows: Sequence[TaskRow]) -> op.Modify:
@@ -51,6 +56,15 @@ async def delete_tasks(
         return op.Modify(None, request.claimant, (), (), deletes)
 
     return await _Action(client, request, modify_of).run(BATCH_DELETES)
+
+
+async def _has_undo(client: ServiceApi, queue: str) -> bool:
+    """Return whether the setting ``undo_ms`` applies to a deletion from a queue."""
+    check_queue(queue, "queue")
+    if role_of(queue) in ("done", "schedules"):
+        return False
+    await client.read(queries.Time())  # catch up, in case another node has just taken the setting
+    return (await keeping_in(client, queue)).undo_ms > 0
 
 
 async def _delete_under(
@@ -79,6 +93,7 @@ async def _delete_under(
         total.count += reply.count
         total.workflows += reply.workflows
         total.claimed += reply.claimed
+        _add_dependents(total, reply.dependents)
         total.next = f"{reply.next}:{name}" if reply.next else UNSET
         if reply.next:
             break
@@ -186,21 +201,31 @@ class _Action:
             # Cancelling the group may have caused this work, such as a refund. So not even ``force`` deletes it.
             rows = [row for row in rows if not is_cleanup(row)]
         skipped = count - len(rows)
-        reply.count += await (self._preview(rows) if self._request.dry_run else self._apply(rows))
+        await self._change(rows, reply)
         reply.workflows += skipped
         reply.claimed += claimed
         return str(position)
 
-    async def _preview(self, rows: list[TaskRow]) -> int:
-        """Return how many tasks would be changed. A dry run on the first task checks the permissions for all."""
-        if rows:
-            answer = await self._client.read(queries.DryRun(self._modify_of(rows[:1])), stale=True)
-            if not _is_conflict(answer.value):
-                checked(answer.value, answer.index, Modified)
-        return len(rows)
+    async def _change(self, rows: list[TaskRow], reply: api.BulkReply) -> list[TaskRow]:
+        """Change the tasks unless this is a dry run, and count them in ``reply``. Return those that count."""
+        if not self._request.dry_run:
+            rows = await self._apply(rows)
+        elif rows:
+            await self._preview(rows, reply)
+        reply.count += len(rows)
+        return rows
 
-    async def _apply(self, rows: list[TaskRow]) -> int:
-        """Delete or move the tasks, and return how many. Skip tasks that another client has changed meanwhile."""
+    async def _preview(self, rows: list[TaskRow], reply: api.BulkReply) -> None:
+        """Check the permissions with a dry run on the first task. For a deletion, add the dependents to ``reply``."""
+        answer = await self._client.read(queries.DryRun(self._modify_of(rows[:1])), stale=True)
+        if not _is_conflict(answer.value):
+            checked(answer.value, answer.index, Modified)
+        if isinstance(self._request, api.DeleteTasksRequest):
+            query = queries.Dependents(tuple([row.id for row in rows]), api.MAX_IDS)
+            _add_dependents(reply, (await self._client.read(query, stale=True)).value)
+
+    async def _apply(self, rows: list[TaskRow]) -> list[TaskRow]:
+        """Delete or move the tasks, and return them. Skip tasks that another client has changed meanwhile."""
         while rows:
             outcome: Any
             self._index, (outcome,) = await self._client.run([self._modify_of(rows)])
@@ -209,7 +234,32 @@ class _Action:
                 break
             failed = {part.id for part in outcome.failed}
             rows = [row for row in rows if row.id not in failed]
-        return len(rows)
+        return rows
+
+
+class _KeptDeletion(_Action):
+    """Executes a bulk deletion in a queue with the setting ``undo_ms``."""
+
+    def __init__(self, client: ServiceApi, request: api.DeleteTasksRequest) -> None:
+        def modify_of(rows: Sequence[TaskRow]) -> op.Modify:
+            changes = [op.kept_deletion(row.id, row.version, DELETED) for row in rows]
+            return op.Modify(None, request.claimant, (), changes)
+
+        super().__init__(client, request, modify_of)
+
+    async def _change(self, rows: list[TaskRow], reply: api.BulkReply) -> list[TaskRow]:
+        # Whoever deletes tasks in a full store wants space, which keeping them does not free.
+        keeping = await keeping_in(self._client, self._request.queue or "")
+        if rows and (keeping.is_full or keeping.room < len(rows)):
+            raise Refusal("store_full", NO_ROOM)
+        rows = await super()._change(rows, reply)
+        reply.kept += len(rows)
+        reply.undoable += sum(map(is_undoable, rows))
+        return rows
+
+
+def _add_dependents(reply: api.BulkReply, ids: Sequence[str]) -> None:
+    reply.dependents = list(dict.fromkeys([*reply.dependents, *ids]))[: api.MAX_IDS]
 
 
 def _is_conflict(outcome: object) -> bool:

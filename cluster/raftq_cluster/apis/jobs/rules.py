@@ -14,6 +14,8 @@ from raftq.wire import documents as wire
 from raftq.wire import jobs as api
 from raftq.wire.journal.entries import failed_child_refusal
 from raftq.wire.names import SQS_PREFIX, is_done_queue, work_queue_of
+from raftq_cluster.core.handlers.undo import can_return
+from raftq_cluster.core.queries import KeepingRow
 from raftq_cluster.service.protocol.jobs import without_outcome
 
 IMPOSSIBLE_VERSION: Final = wire.MAX_COUNTER
@@ -62,10 +64,21 @@ def likeness(task: wire.Task) -> object:
 
     Return None if a task cannot be batched, because its treatment depends on other tasks or on further data.
     """
+    if task.was_due and not task.replaced:
+        return task.queue
     if task.claimant or task.after or task.parent or task.cancelled or task.kind == "workflow":
         return None
     has_users = bool(task.key or task.after_needs)
-    return task.queue, task.origin, task.kind, task.state, task.reason_code, has_users
+    return (
+        task.queue,
+        task.origin,
+        task.kind,
+        task.state,
+        task.reason_code,
+        has_users,
+        task.replaced,
+        not task.claims,
+    )
 
 
 def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
@@ -82,19 +95,31 @@ def acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
     return wire.ModifyRequest(claimant=task.claimant, by=claimant)
 
 
-def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
-    """Return the plan to cancel a task."""
+def cancellation(task: wire.Task, request: api.CancelRequest, keeping: KeepingRow) -> Plan:
+    """Return the plan to cancel a task. ``keeping`` describes its queue."""
     if is_done_queue(task.queue) or task.cancelled:
         return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
-    modification = acting_on(task, request.claimant)
     # Choose between marking the task as cancelled and deleting it. A job is marked, because the jobs that wait for it
     # would treat a deletion as a success. A plain task is deleted, because nothing else stops its worker. A task that
     # might be a job is marked too, because a job looks like a plain task until a worker declares its function.
     may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
-    if task.kind or task.key or task.after_needs or may_be_job:
-        change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
-        modification.changes = [change]
-        return Plan(api.ActionResult(id=task.id, outcome="cancelled"), modification)
+    is_marked = task.kind or task.key or task.after_needs or may_be_job
+    if not (is_marked or (keeping.undo_ms and task.state != "running")):
+        return deletion(task, request)
+    change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
+    if not is_marked:  # the setting must not change which permission is needed
+        change.reason_code = "deleted"
+    modification = acting_on(task, request.claimant)
+    modification.changes = [change]
+    # As in ``undo.is_undoable``. A replaced task would be refused.
+    is_final = task.after or task.kind == "workflow" or task.parent or task.replaced
+    undoable = keeping.can_undo and not is_final and can_return(task.queue, task.origin)
+    return Plan(api.ActionResult(id=task.id, outcome="cancelled", undoable=undoable), modification)
+
+
+def deletion(task: wire.Task, request: api.CancelRequest) -> Plan:
+    """Return the plan to cancel a task by deleting it."""
+    modification = acting_on(task, request.claimant)
     modification.deletes = [wire.Delete(id=task.id, version=task.version)]
     return Plan(api.ActionResult(id=task.id, outcome="deleted"), modification)
 
@@ -112,6 +137,21 @@ def cancel_requested(workflow: wire.Task) -> api.ActionResult:
         " unless its code catches the cancellation"
     )
     return api.ActionResult(id=workflow.id, outcome="cancel_requested", detail=detail)
+
+
+def undo(task: wire.Task, request: api.RequeueRequest) -> Plan:
+    """Return the plan to undo the cancellation of a task; see ``core.handlers.undo``."""
+    if not task.cancelled:
+        return unchanged(task.id, "is not cancelled")
+    if not is_done_queue(task.queue):
+        return refused(
+            task.id, f"the job {task.id} cannot be restored: its function has not ended yet"
+        )
+    if not task.was_due:
+        return unchanged(task.id, "has ended in a way that cannot be undone")
+    change = wire.Change(id=task.id, version=task.version, queue=request.to or function_of(task))
+    modification = wire.ModifyRequest(claimant=request.claimant, changes=[change])
+    return Plan(api.ActionResult(id=task.id, outcome="requeued"), modification)
 
 
 def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:

@@ -47,9 +47,10 @@ from raftq_cluster.core.field_types import (
     owes_outcome,
     reason_code_of,
     result_of,
+    was_due_of,
     with_fields,
 )
-from raftq_cluster.core.handlers import cancellation
+from raftq_cluster.core.handlers import cancellation, undo
 from raftq_cluster.core.handlers.limits import pauses, queue_limits
 from raftq_cluster.core.handlers.move_permissions import may_set_origin
 from raftq_cluster.core.handlers.workflows import inbox, parents
@@ -307,7 +308,7 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
     is_moved = row.queue != task.queue.name
     had_ended = task.has_ended()
     _report_change(state, task, row, operation, options.job_header)
-    place = _place_after(state, task, row, options)
+    place = _place_after(state, task, row, change)
 
     # Remove the task from the indexes. ``take_out`` comes first, as it copies the old task for snapshots in progress.
     placement.take_out(state, task, ends_run=is_moved or not row.claimant)
@@ -356,7 +357,7 @@ def _report_change(
         state.header_changes.append(HeaderChange(task.id, old_header, job_header))
 
 
-def _place_after(state: State, task: Task, row: TaskRow, options: op.ChangeOptions) -> int:
+def _place_after(state: State, task: Task, row: TaskRow, change: op.Change) -> int:
     """Return a task's position in the claim order (``Work.place``) after a change.
 
     The task goes to the back if it is delayed, retried, suspended or snoozed.
@@ -364,7 +365,12 @@ def _place_after(state: State, task: Task, row: TaskRow, options: op.ChangeOptio
     now_ms = state.now_ms
     is_delayed = row.at > now_ms and not row.claimant
     if row.queue != task.queue.name:
+        if task.shared.optional and undo.is_undo(task, change):
+            return 0 if is_delayed else undo.former_place(task)
+        # A task that an undo can restore keeps its position while it waits in the done queue.
+        is_delayed = is_delayed and not was_due_of(row.optional)
         return _place_after_move(state, task, row.queue, is_delayed=is_delayed)
+    options = change.options or op.NO_CHANGE_OPTIONS
     has_had_turn = row.attempt > task.shared.attempt or options.suspend or options.snooze
     # One kind of delay keeps the task's position. A task whose leases keep expiring may be crashing its workers, so it
     # must run alone. A worker that cannot arrange that postpones the task. In that case the worker still holds the
@@ -451,6 +457,8 @@ def _row_after(state: State, task: Task, change: op.Change, operation: op.Modify
         return new
     if expires_from_of(old.optional) and (change.arrival != op.KEEP or new.queue != old.queue):
         new = new._replace(optional=with_fields(new.optional, expires_from=0))
+    if undo.is_undo(task, change):
+        new = undo.restored(state, old, new)
     if options.snooze and new.queue == old.queue and pauses.holds(state, task, options):
         new = new._replace(at=state.now_ms)
     if new.queue != old.queue and owes_outcome(old.optional):

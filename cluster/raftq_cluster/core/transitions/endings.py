@@ -20,6 +20,7 @@ MAX_RECHECK_MS: Final = 3_600_000
 # For each reason code of a cancelled task, the words that complete the message "its dependency ID ...". Tasks that
 # depend on the cancelled task get that message.
 _HOW_IT_ENDED: Final = {
+    "deleted": "was deleted",
     "expired": "has expired",
     "replaced": "was replaced",
     "failed": "has failed",

@@ -117,6 +117,7 @@ def _add_optional_fields(task: wire.Task, optional: Sequence[Any], *, with_value
     task.cancelled = fields.cancelled or UNSET
     task.replaced = fields.replaced or UNSET
     task.pruned = fields.pruned or UNSET
+    task.was_due = fields.was_due or UNSET
     task.duplicate = fields.duplicate or UNSET
     task.reason_code = fields.reason_code or UNSET
     task.parent = fields.parent or UNSET

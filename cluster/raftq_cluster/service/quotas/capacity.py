@@ -14,14 +14,18 @@ from raftq_cluster.backends.uploads import Uploader
 from raftq_cluster.core.features import feature_refusal
 from raftq_cluster.core.operations import Operation, can_grow, starts_work
 from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
+from raftq_cluster.core.queries import KeepingRow
 from raftq_cluster.core.request_header import StoreLimit
-from raftq_cluster.core.rules import NEWEST
+from raftq_cluster.core.rules import NEWEST, UNDO
+from raftq_cluster.core.tables.store.overhead import CANCELLED_BYTES
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.failures import with_room_for_failures
-from raftq_cluster.service.quotas.storage import StorageQuotas
+from raftq_cluster.service.quotas.storage import HEADROOM_DIVISOR, StorageQuotas
 
 # The warning "new tasks are refused" is logged at most once in this interval.
 FULL_LOG_INTERVAL_S: Final = 60.0
+# Cancelled tasks may use an eighth of the headroom, as new tasks may. The rest lets accepted work finish.
+_KEEPING_DIVISOR: Final = 8 * HEADROOM_DIVISOR
 
 _log: Final = logging.getLogger(__name__)
 
@@ -65,6 +69,16 @@ class CapacityGuard:
             return store_full("max_stored_bytes", max_bytes, f" on {node}")
         advice = ", and idempotency keys have reached it" if lacks == "keys" else ""
         return store_full("max_stored_bytes", limits.max_stored_bytes, advice)
+
+    def keeping(self, load: Load, limits: Limits) -> KeepingRow:
+        """Return how many tasks can be kept as cancelled. They grow only in memory, which no storage quota counts."""
+        max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
+        free_bytes = max_bytes + max_bytes // _KEEPING_DIVISOR - load.memory_bytes
+        return KeepingRow(
+            can_undo=load.log_format >= UNDO.log_format,
+            is_full=bool(self.lacks(load, limits)),
+            room=max(0, free_bytes // CANCELLED_BYTES),
+        )
 
     def report(self, load: Load, limits: Limits, node: str) -> Capacity:
         """Return the use of each resource, and its limit, for the status of ``node``."""

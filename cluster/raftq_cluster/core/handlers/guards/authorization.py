@@ -222,7 +222,8 @@ def _of_change(change: op.Change, queue: str) -> Iterator[RequiredPermission]:
     destination = change.queue
     options = change.options_or_default
     if destination is None or destination == queue:
-        yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
+        needed = MAY_DELETE if op.is_kept_deletion(change) else MAY_CHANGE
+        yield RequiredPermission(id_, needed, queue, is_source=True)
         return
     yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
     yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)

@@ -15,6 +15,8 @@ the modification itself deletes or finishes the old task, the key is free under 
 rely on the new task's id. The rule ``replace_ended`` is for a signal that starts its workflow. It acts like ``replace``
 if the old task has ended (``inbox.reopens``), and otherwise like ``keep``.
 
+A task that is kept only for an undo of its deletion counts as deleted: its key is free.
+
 Under every rule, an insert is refused if the old task is in another named group. Groups can represent tenants, and one
 tenant must not get another tenant's result or remove its task. There is one exception: a task that has ended by a
 cancellation can be replaced across groups.
@@ -45,6 +47,7 @@ from raftq_cluster.core.field_types import (
     key_of,
     with_fields,
 )
+from raftq_cluster.core.handlers import undo
 from raftq_cluster.core.handlers.cancellation import REPLACED, continues
 from raftq_cluster.core.handlers.jobs import renumbering, replacements
 from raftq_cluster.core.handlers.jobs.unblocking import remove_ended_links_of
@@ -129,7 +132,7 @@ def group_conflict(
     queue, key = insert.queue, key_of(insert.optional)
     holders = [state.tasks[id_] for id_ in state.task_keys.still_running(queue, key)]
     old = state.task_keys.latest(queue, key)
-    if old is not None and not (replaces and old.is_cancelled() and old.has_ended()):
+    if old and not ((replaces and old.is_cancelled() and old.has_ended()) or undo.yields_key(old)):
         holders.append(old)
     for holder in holders:
         conflict = key_conflict(queue, key, insert.group, holder.shared.group)
@@ -153,7 +156,7 @@ def _plan_insert(
             result.freed[position] = state.tasks[running[0]]
         elif running and rule == op.KEEP_OLD:
             result.duplicates[position] = state.tasks[running[0]]
-    elif old.id in ended:
+    elif old.id in ended or undo.yields_key(old):
         result.freed[position] = old
     elif rule == op.REPLACE or (rule in op.REPLACING_RULES and _has_failed(old)):
         result.replaced[position] = old

@@ -328,6 +328,17 @@ def _matches(task: Task, query: queries.Tasks) -> bool:
     return not query.claimant or task.holder() == query.claimant
 
 
+def _dependents(state: State, query: queries.Dependents, _: int) -> list[str]:
+    """The list may be incomplete if the tasks have more than ``MAX_SCANNED`` links."""
+    waiting = chain.from_iterable(state.links.dependents.get(id_, {}).values() for id_ in query.ids)
+    found = [
+        task.id
+        for task in dict.fromkeys(islice(waiting, MAX_SCANNED))
+        if query.grants is None or allows(query.grants, READ, task.queue.name)
+    ]
+    return found[: query.limit]
+
+
 def _logs(state: State, query: queries.Logs, _: int) -> LogsRead | None:
     task = state.tasks.get(query.id)
     if task is None or state.prefixes.is_away(task.queue.name):
@@ -565,6 +576,7 @@ HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.StuckQueues: _stuck_queues,
     queries.LargestUses: _largest_uses,
     queries.Tasks: _tasks,
+    queries.Dependents: _dependents,
     queries.Logs: _logs,
     queries.Groups: group_stats.largest,
     queries.Docs: _docs,

@@ -5,13 +5,13 @@ from typing import Final
 from raftq.wire.names import dead_letter_queue, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import key_of, with_fields
-from raftq_cluster.core.handlers import modify, modify_parts
+from raftq_cluster.core.handlers import modify, modify_parts, undo
 from raftq_cluster.core.handlers.jobs import task_keys
 from raftq_cluster.core.operations import DELAY, Change, Insert, InsertCommitted, SkipSerials
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
 from raftq_cluster.core.rules import SQL_REPLACES_FAILED, SQL_REPLACES_OWN
 from raftq_cluster.core.state import State
-from raftq_cluster.core.transitions import lifecycle
+from raftq_cluster.core.transitions import endings, lifecycle
 
 _DONE: Final = Done()
 
@@ -30,6 +30,9 @@ def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
     for insert in operation.inserts:
         if insert.id in state.tasks:
             continue
+        old = state.task_keys.latest(insert.queue, key_of(insert.optional))
+        if old is not None and undo.yields_key(old):
+            endings.free_key(state, old)
         if not state.task_keys.is_in_use(insert.queue, key_of(insert.optional)):
             lifecycle.insert(state, insert, claimant="")
         elif has_key_rules and insert.options_or_default.key_rule != op.FAIL:

@@ -22,6 +22,8 @@ _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280
 _EXPIRY_BYTES: Final = 250
 _ERROR_BYTES: Final = 130
+# What a cancellation adds to a plain task that was never claimed.
+CANCELLED_BYTES: Final = WORK_BYTES + _SHARED_FIELDS_BYTES + _OPTIONAL_BYTES
 # A non-ASCII error text counts this many extra bytes per character. Python may store such a string with two or four
 # bytes per character, and also caches its UTF-8 encoding.
 _WIDE_TEXT_FACTOR: Final = 3

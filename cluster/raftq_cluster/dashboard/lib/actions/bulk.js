@@ -17,7 +17,10 @@ const filterOf = ({ queue, origin, error, group }) => ({ queue, origin: origin |
 const isWorkflow = (task) => task.kind === 'workflow' && !hasEnded(task)
 
 // What a dry run has found, or an action has done. results: only the first ones. workflows: those not deleted.
-const newTally = () => ({ changed: 0, refused: 0, needsFork: 0, workflows: 0, claimed: 0, results: [] })
+// kept: the deleted ones that the setting undo keeps. dependents: the ids of tasks that wait for the deleted ones.
+const newTally = () => ({
+  changed: 0, refused: 0, needsFork: 0, workflows: 0, claimed: 0, kept: 0, dependents: new Set(), results: [],
+})
 
 function addTo(tally, selection, page) {
   const { count = 0, workflows = 0, claimed = 0, counts = {}, needs_fork: needsFork = 0, results = [] } = page
@@ -26,6 +29,8 @@ function addTo(tally, selection, page) {
   tally.needsFork += needsFork
   tally.workflows += workflows
   tally.claimed += claimed
+  tally.kept += page.kept ?? 0
+  for (const id of page.dependents ?? []) tally.dependents.add(id)
   for (const result of results) {
     const isWanted = tally.results.filter(({ outcome }) => outcome === result.outcome).length < CANARY_SIZE
     if (isWanted) tally.results.push({ ...result, selection })
@@ -236,14 +241,20 @@ export async function moveTasks(selections) {
   }
 }
 
+// The pages delete only dead letters, which no filter can restore.
+const keptOrFinal = ({ kept, changed }) => (kept === 0 ? 'This cannot be undone'
+  : `${kept < changed ? `${exact(kept)} of them` : 'They'} are kept as cancelled, and can be requeued only by id`)
+
 export async function removeTasks(selections) {
   const found = await confirmable(deleteTasks, selections)
   return {
     dialog: {
       title: () => `Delete ${tasks(found.total)}?`,
       message: () => joined(
-        'Their values and tracebacks are deleted too, and tasks that need their success are cancelled.',
-        'This cannot be undone.',
+        found.kept ? 'Their tracebacks are deleted,' : 'Their values and tracebacks are deleted too,',
+        'and tasks that need their success are cancelled.',
+        found.dependents.size > 0 && `Dependents that this affects: ${exact(found.dependents.size)}.`,
+        `${keptOrFinal(found)}.`,
         ifWorkflows(found, 'Workflows are cancelled instead, so that their compensations run.')),
       submit: () => `Delete ${tasks(found.total)}`,
       danger: true,
@@ -259,6 +270,7 @@ export async function removeTasks(selections) {
         deleted.changed > 0 && `${tasks(deleted.changed)} deleted`,
         cancelled.changed > 0
           && `Cancellation of ${exact(cancelled.changed)} workflow${cancelled.changed === 1 ? '' : 's'} requested`,
+        keptOrFinal(deleted),
       ].filter(Boolean).join('. ')
       await apply(run, deleteTasks, selections, { before }, { tally: deleted, total, done })
       if (deleted.workflows) await apply(run, cancel, selections, { before }, { tally: cancelled, total, done })

@@ -25,6 +25,12 @@ class Run {
     this.toast.update(message, share)
   }
 
+  // Adds a button for this action, and its command, to the outcome.
+  offerUndo(action) {
+    this.toast.undo = { command: action.commands().join(' && '), perform: () => perform(() => action) }
+    this.toast.isKept = true
+  }
+
   get isStopped() { return this.toast.isStopped }
 
   // -> [outcome, message]

@@ -42,8 +42,13 @@ export const deleteTask = ({ id, version }) => ({
   commands: () => [line('raftq rm', [`${id}@${version}`])],
   async run({ write }) {
     await write('/v1/modify', byUser({ deletes: [{ id, version }] }))
-    return `${id} deleted`
+    return `${id} deleted. This is final.`
   },
+})
+
+const undoCancellation = (id) => ({
+  commands: () => [line('raftq requeue', [id], '--state cancelled')],
+  run: ({ write }) => requeue(write, id, { state: 'cancelled' }),
 })
 
 // A running task gets a new version with each renewal. So this spares only a later task with the same id.
@@ -58,7 +63,11 @@ export const cancelTask = ({ id, state, claimant, created }) => ({
     danger: true,
   },
   commands: () => [line('raftq cancel', [id])],
-  run: ({ write }) => cancel(write, id, { before: created }),
+  async run(run) {
+    const done = await cancel(run.write, id, { before: created },
+      ({ undoable }) => undoable && run.offerUndo(undoCancellation(id)))
+    return run.toast.undo ? done : `${done}. This is final.`
+  },
 })
 
 export const rerunTask = (task) => ({

@@ -22,6 +22,7 @@ class Toast extends HTMLElement {
   outcome = 'running'
   message = ''
   isStopped = false
+  undo = null // { command, perform() }, if the outcome can be undone
   isKept = false // whether its outcome stays until the user closes it. Otherwise the next toast replaces it.
 
   // share: how much is done, from 0 to 1, if that is known.
@@ -61,11 +62,18 @@ class Toast extends HTMLElement {
           <rect class="part" width="${this.share * 100}%" height="4"/>
         </svg>`}
       ${['done', 'refused'].includes(this.outcome)
-        && this.commands.map((line) => html`<rq-command line="${line}"></rq-command>`)}`)
+        && this.commands.map((line) => html`<rq-command line="${line}"></rq-command>`)}
+      ${this.undo && html`<div class="undo">
+        <span class="note">To undo this: <code>${this.undo.command}</code></span><button type="button">Undo</button>
+      </div>`}`)
   }
 
   connectedCallback() {
     this.addEventListener('click', ({ target }) => {
+      if (target.closest('.undo button')) {
+        this.remove()
+        this.undo.perform()
+      }
       if (!target.closest('.stop')) return
       if (running.has(this)) this.isStopped = true
       else this.remove()

@@ -4,9 +4,11 @@ import { byUser, refusal } from '../api.js'
 
 export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)
 
-const verb = (path) => async (write, id, options = {}) => {
+// onResult gets the node's result, if that has changed the task.
+const verb = (path) => async (write, id, options = {}, onResult = () => {}) => {
   const { results: [result] } = await write(path, byUser({ ids: [id], ...options }))
   if (!isChanged(result)) throw refusal(result.detail)
+  onResult(result)
   if (result.outcome === 'cancel_requested') return `Cancellation requested: ${result.detail}`
   return result.detail ?? `${id} ${result.outcome}`
 }
