@@ -11,6 +11,15 @@ groups:
       - record: raftq:problems
         expr: raftq_problems unless on (cluster, instance) (raftq_ready == 0 and on (cluster) raftq_ready == 1)
 
+      # Only the node that has sent an export knows of it, and only until it restarts. So this series remembers its own
+      # last value. With shards, it has the cluster label of the default shard, whichever shard has sent the export.
+      - record: raftq:last_export_timestamp_seconds
+        expr: >-
+          max by (cluster) (
+            label_replace(max by (source_cluster) (raftq_last_export_timestamp_seconds), "cluster", "$1", "source_cluster", "(.+)")
+            or last_over_time(raftq:last_export_timestamp_seconds[1w])
+          ) and on (cluster) last_over_time(raftq_build_info[1d])
+
       - alert: RaftqCriticalProblem
         # The kinds that are left out are always critical, and have their own rules and delays.
         expr: >-
@@ -139,6 +148,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged values from a peer"
           description: Its disk may be failing. Run raftq cluster verify, which reads and repairs all values.
+
+      - alert: RaftqBackupsStopped
+        # 26 hours suit daily backups. Lower the limit if yours are more frequent.
+        expr: time() - raftq:last_export_timestamp_seconds > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The last complete export of cluster {{ $labels.cluster }} was {{ $value | humanizeDuration }} ago"
+          description: Read the log of the timer or CronJob that takes the backups, or set one up (docs/backup.md).
 
       - alert: RaftqNoWorker
         expr: max by (cluster, queue) (raftq:problems{kind="no_worker"}) > 0

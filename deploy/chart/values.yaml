@@ -33,6 +33,16 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 
+backup: # a CronJob that exports, verifies and prunes: docs/backup.md#schedule-backups
+  enabled: false
+  schedule: "0 * * * *"
+  keep: 72 # the number of files
+  claim: raftq-backups # the PersistentVolumeClaim that you create, so that it outlives the release
+  tokenSecret: {name: raftq-backup, key: backup.token} # a token with backup:* only
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+
 metrics: # for the Prometheus operator
   podMonitor: false
   rules: false # the alerts of alerts.yml

@@ -11,20 +11,19 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import msgspec
 
 from raftq.cli.invocation import Invocation
 from raftq.cli.printing.terminal import make_stdout_private
+from raftq.cli.times import rfc3339
 from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses, verify_addresses
 from raftq.errors import RaftqError, Unavailable
 from raftq.platforms import sync
 from raftq.transport.credentials import Credentials, with_defaults
 from raftq.transport.urls import Address, parse_urls, split_secret
-
-if TYPE_CHECKING:
-    from raftq.wire.export_file import Footer, ImportReply
+from raftq.wire.export_file import ExportHeader, Footer, ImportReply
 
 STDIO: Final = "-"
 _PRIVATE_MODE: Final = 0o600  # an export contains the values of all tasks
@@ -147,13 +146,20 @@ def _opened(path: str) -> Iterator[BinaryIO]:
 def report(
     invocation: Invocation,
     action: str,
-    id_: str,
-    summary: "Footer | ImportReply",
-    shard: str,
+    source: ExportHeader | ImportReply,
+    summary: Footer | ImportReply,
     *,
     is_stdout_in_use: bool = False,
 ) -> None:
-    """Print the counts and the digest: as JSON on stdout or, for a table or if stdout is in use, in words on stderr."""
+    """Print the counts, the digest, and the time and cluster of a file's header.
+
+    They go to stdout as JSON or, for a table or if stdout is in use, to stderr in words.
+    """
+    shard, origin, origin_text = source.shard, {}, ""
+    if isinstance(source, ExportHeader):
+        made_at = rfc3339(source.made_at)
+        origin = {"made_at": made_at, "cluster_id": source.cluster_id}
+        origin_text = f" of the cluster {source.cluster_id} as of {made_at}"
     counts: dict[str, Any] = msgspec.to_builtins(summary.counts)
     printer = invocation.printer
     if printer.is_table or is_stdout_in_use:
@@ -162,9 +168,10 @@ def report(
         )
         where = f"shard {shard}: " if shard else ""
         invocation.say(
-            f"{where}{action} {counts_text or 'an empty store'}; digest {summary.digest}"
+            f"{where}{action} {counts_text or 'an empty store'}{origin_text}; digest {summary.digest}"
         )
     else:
         printer.document(
-            {"id": id_, "digest": summary.digest, **counts} | ({"shard": shard} if shard else {})
+            {"id": source.id, **origin, "digest": summary.digest, **counts}
+            | ({"shard": shard} if shard else {})
         )

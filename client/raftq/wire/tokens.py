@@ -14,6 +14,9 @@ from raftq.wire.documents import Reply
 
 PERMISSIONS: Final = ("read", "insert", "claim", "change", "delete", "admin", "signal")
 ALL_PERMISSIONS: Final = "all"  # shorthand for all of PERMISSIONS
+# Allows only exports, which have every queue. It is not among PERMISSIONS, because ``admin`` on * includes it.
+BACKUP: Final = "backup"
+_WORDS: Final = (*PERMISSIONS, BACKUP, ALL_PERMISSIONS)
 PREFIX: Final = "rq_"  # lets secret scanners recognize tokens in repositories and logs
 SECRET_BYTES: Final = 32
 # The longest secret that a client may present. Ours are short, but those of a single sign-on provider are not.
@@ -68,12 +71,11 @@ def parse_permissions(texts: Iterable[str]) -> dict[str, frozenset[str]]:
     for text in texts:
         words, _, pattern = text.partition(":")
         permissions = {word.strip() for word in words.split(",")}
-        if unknown := permissions - {*PERMISSIONS, ALL_PERMISSIONS}:
-            word = min(unknown)
-            raise ValueError(
-                f"{text!r}: {word!r} is not one of {', '.join((*PERMISSIONS, ALL_PERMISSIONS))}"
-            )
+        if unknown := permissions.difference(_WORDS):
+            raise ValueError(f"{text!r}: {min(unknown)!r} is not one of {', '.join(_WORDS)}")
         _check_pattern(pattern, text)
+        if BACKUP in permissions and pattern != "*":
+            raise ValueError(f"{text!r}: a backup has all queues, so grant {BACKUP}:*")
         if ALL_PERMISSIONS in permissions:
             permissions = set(PERMISSIONS)
         grants[pattern] = grants.get(pattern, frozenset()) | permissions

@@ -16,6 +16,7 @@ CHANGE: Final = 8
 DELETE: Final = 16
 ADMIN: Final = 32
 SIGNAL: Final = 64  # allows only sending signals; see ``allows_signal``
+BACKUP: Final = 128  # allows only exports, and exists only on all queues
 
 NAMES: Final[dict[int, str]] = {
     READ: "read",
@@ -25,8 +26,9 @@ NAMES: Final[dict[int, str]] = {
     DELETE: "delete",
     ADMIN: "admin",
     SIGNAL: "signal",
+    BACKUP: "backup",
 }
-ALL: Final = sum(NAMES)
+ALL: Final = sum(NAMES) - BACKUP  # what ``all`` grants on a queue
 EVERYWHERE: Final = "*"  # the pattern of all queues
 
 Grant: TypeAlias = tuple[str, int]

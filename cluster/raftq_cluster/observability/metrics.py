@@ -15,7 +15,7 @@ from itertools import accumulate, zip_longest
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias, get_args
 
-from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -102,6 +102,12 @@ class Metrics:
             "Pauses in which this node has searched all its memory for leaks.",
             registry=self._registry,
         ).inc
+        self._last_export = Gauge(
+            "raftq_last_export_timestamp_seconds",
+            "When this node last finished sending a complete export, if it has since it started.",
+            ["source_cluster"],
+            registry=self._registry,
+        )
         self._state = _StateCollector(version)
         self._registry.register(self._state)
         self._wait_times = _QueueCounters()
@@ -110,6 +116,10 @@ class Metrics:
     def watch_certificates(self, seconds_left: Callable[[], Mapping[str, float]]) -> None:
         """Set the function that each scrape calls to get, for each certificate file, the seconds until it expires."""
         self._state.certificates = seconds_left
+
+    def record_export(self, cluster_id: str, now_ms: int) -> None:
+        """Record that a complete export was sent. With shards, ``cluster_id`` is that of the default shard."""
+        self._last_export.labels(cluster_id).set(now_ms / 1_000)
 
     def render_durations(
         self, waits: Mapping[str, Sequence[int]], runs: Mapping[str, Sequence[int]]

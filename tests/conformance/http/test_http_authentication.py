@@ -10,7 +10,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
 
-from raftq.wire.tokens import PERMISSIONS
+from raftq.wire.tokens import BACKUP, PERMISSIONS
 from raftq_cluster.servers import connection_limits
 
 pytestmark = pytest.mark.asyncio
@@ -170,4 +170,4 @@ async def test_unauthenticated_limit_evicts_oldest_connection(
 async def test_permission_names_match_wire() -> None:
     from raftq_cluster.core.permissions import NAMES
 
-    assert tuple(NAMES.values()) == PERMISSIONS
+    assert tuple(NAMES.values()) == (*PERMISSIONS, BACKUP)

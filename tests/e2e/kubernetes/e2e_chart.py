@@ -58,3 +58,14 @@ def test_settings_replace_the_variables_of_the_chart(backend: str) -> None:
     names = [variable["name"] for variable in variables({}, backend)]
     found = variables(dict.fromkeys(names, "own"), backend)
     assert found == [{"name": name, "value": "own"} for name in names]
+
+
+def test_backup_runs_the_shipped_script_in_a_pod_that_is_no_node() -> None:
+    objects = yaml.safe_load_all(template(CHART, {"backup": {"enabled": True, "keep": 5}}).stdout)
+    by_kind = {found["kind"]: found for found in objects}
+    pod = by_kind["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+    script = (REPOSITORY / "deploy/raftq-backup").read_text()
+    command = ["sh", "-c", script, "raftq-backup", "/backups", "5"]
+    assert pod["spec"]["containers"][0]["command"] == command
+    assert "$$" not in script  # Kubernetes would replace it with $
+    assert not by_kind["Service"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()

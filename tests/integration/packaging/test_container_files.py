@@ -184,6 +184,8 @@ def test_values_schema_accepts_unknown_keys_only_in_open_maps():
         "global",
         "resources.requests",
         "resources.limits",
+        "backup.resources.requests",
+        "backup.resources.limits",
         "service.annotations",
         "nodeSelector",
         "affinity",

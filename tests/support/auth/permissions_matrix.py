@@ -338,7 +338,7 @@ LINES: Final[dict[str, tuple[Rule, ...]]] = {
 
 # servers/http/routes.py: the pages that need a token
 PAGES: Final[dict[str, tuple[Rule, ...]]] = {
-    "backup": (requires(("GET", "/v1/backup"), "admin", "*"),),
+    "backup": (requires(("GET", "/v1/backup"), "backup|admin", "*"),),
     "import_state": (requires(("POST", "/v1/import"), "admin", "*"),),
     "abandon_import": (requires(("DELETE", "/v1/import"), "admin", "*"),),
     "token": (Rule(("GET", "/v1/token")),),

@@ -21,7 +21,7 @@ from raftq.wire.export_file import ExportHeader, RecordCounts, Writer
 
 def written(*parts: bytes) -> bytes:
     writer = Writer()
-    header = ExportHeader(format=2, id="ab" * 16)
+    header = ExportHeader(format=2, id="ab" * 16, made_at=1_900_000_000_000, cluster_id="5f0c7f4e")
     counts = RecordCounts(tasks=3, docs=1, keys=2)
     return b"".join(
         [writer.header(header), *map(writer.part, parts), writer.footer(counts, "d" * 32)]
@@ -53,9 +53,13 @@ def test_import_dry_run_checks_file_without_node(tmp_path):
     assert ran.code == 0
     found = json.loads(ran.out)
     assert (found["id"], found["digest"], found["tasks"]) == ("ab" * 16, "d" * 32, 3)
+    assert (found["made_at"], found["cluster_id"]) == ("2030-03-17T17:46:40.000Z", "5f0c7f4e")
     talk = invoke(RecordingClient(), "import", "--dry-run", "-o", "table", str(tmp_path / "file"))
     assert talk.out == ""
-    assert talk.err == f"checked 3 tasks, 1 docs, 2 idempotency keys; digest {'d' * 32}\n"
+    assert talk.err == (
+        "checked 3 tasks, 1 docs, 2 idempotency keys of the cluster 5f0c7f4e"
+        f" as of 2030-03-17T17:46:40.000Z; digest {'d' * 32}\n"
+    )
 
 
 def test_import_reads_stdin(tmp_path):

@@ -48,6 +48,7 @@ def test_parse_permissions_merges_per_pattern_and_expands_all() -> None:
     ("texts", "why"),
     [
         (["read"], "is not PERMISSION"),
+        (["read,backup:/shop/*"], "a backup has all queues"),
         (["read:"], "is not PERMISSION"),
         (["read:a b"], "is not PERMISSION"),
         (["read:a\x07"], "is not PERMISSION"),

@@ -32,7 +32,8 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     """Write all tasks, docs and settings into FILE, or to stdout (-).
 
     The cluster stays online. If it has shards, FILE has all of them. FILE exists only when the export is complete.
-    It contains the values of all tasks, so protect it like the nodes' data. With tokens, this needs admin on *.
+    It contains the values of all tasks, so protect it like the nodes' data. With tokens, this needs backup or
+    admin on *.
     """
     import asyncio
 
@@ -51,6 +52,4 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:
         sections = asyncio.run(backup.export(addresses, credentials, write, stale=stale))
     for header, footer in sections:
-        report(
-            invocation, "exported", header.id, footer, header.shard, is_stdout_in_use=path == STDIO
-        )
+        report(invocation, "exported", header, footer, is_stdout_in_use=path == STDIO)

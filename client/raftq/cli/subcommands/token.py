@@ -63,6 +63,7 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
 
     PERMISSION is read, insert, claim, change, delete, admin, signal or all. PATTERN is a queue name, or a
     prefix followed by *. To move tasks, a client needs delete on the old queue and insert on the new one.
+    The grant backup:* allows only raftq export.
 
     --file adds the token to that file. A node that was started with --tokens and the same file
     accepts it within a second. Without --file, the entry is printed on stderr.

@@ -5,7 +5,7 @@ import { icon } from '../lib/icons.js'
 import { button, notice, pageHeader, section, stat, table } from '../lib/components.js'
 import { get } from '../lib/api.js'
 import { addNode, backUp, transferLeadership, verifyReplicas } from '../lib/actions/cluster-actions.js'
-import { faultTolerance, members, tolerableFailures } from '../lib/cluster.js'
+import { faultTolerance, members, missing, tolerableFailures } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
 import { Page } from '../lib/page.js'
 
@@ -121,7 +121,7 @@ class Cluster extends Page {
         title: 'Cluster',
         message: html`<b>${health(cluster)}</b> ${consequence(cluster)}`,
         actions: [
-          button('backUp', 'Back up', { requires: ALL }),
+          button('backUp', 'Back up', { requires: missing(ALL) && 'backup:*' }),
           cluster.backend === 'raft' && [
             !isOne && button('transfer', 'Transfer leadership', { requires: ALL }),
             button('verify', 'Verify replicas', { requires: ALL }),

@@ -13,6 +13,8 @@ const PERMISSIONS = [
   ['signal', 'Send signals to workflows'],
   ['admin', 'Pause queues and change their settings'],
 ]
+// Shown only if it is granted, because admin on all queues includes it.
+const BACKUP = ['backup', 'Export all data']
 
 const row = ([permission, action]) => {
   const patterns = allowed(permission)
@@ -38,7 +40,8 @@ class Token extends Page {
   load() { return currentToken() }
 
   view({ name }) {
-    const has = PERMISSIONS.map(([permission]) => permission).filter((permission) => allowed(permission).length)
+    const shown = allowed('backup').length ? [...PERMISSIONS, BACKUP] : PERMISSIONS
+    const has = shown.map(([permission]) => permission).filter((permission) => allowed(permission).length)
     return html`
       ${pageHeader({
         title: 'Access',
@@ -47,7 +50,7 @@ class Token extends Page {
           : 'This node has no tokens file, so any client that can reach it has all permissions.'}`,
       })}
       ${section('Permissions', '',
-        table('permissions', [['Action'], ['Permission'], ['Queues']], PERMISSIONS.map(row)))}
+        table('permissions', [['Action'], ['Permission'], ['Queues']], shown.map(row)))}
       ${section(name ? 'Create a token' : 'Enable authentication', 'then copy tokens.toml to every node', html`
         <div class="commands">
           <rq-command line="raftq token new NAME --grant 'read:*' --file tokens.toml"></rq-command>

@@ -47,8 +47,16 @@ async def backup(
             if "error_frame" not in flags:
                 raise abort_response(request) from refusal
             await _write(context, request, response, error_frame(refusal.problem()))
+            is_backup = False
+        else:
+            is_backup = (
+                "stale" not in flags
+            )  # a stale export can be of any age, and has only one shard
         await response.write_eof()
         _reset_on_close(request, is_on=False)
+        if is_backup:
+            node = context.service
+            context.metrics.record_export(node.cluster().cluster_id, node.now_ms())
     finally:
         await chunks.aclose()  # type: ignore[attr-defined] # it is a generator
     return response

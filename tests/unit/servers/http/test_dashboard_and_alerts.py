@@ -29,8 +29,8 @@ DASHBOARD: Final = REPOSITORY / "deploy/grafana/raftq.json"
 def expressions() -> Iterator[str]:
     """Return the expressions of all alerts and panels."""
     for group in yaml.safe_load((REPOSITORY / "deploy/alerts.yml").read_text())["groups"]:
-        for rule in group["rules"]:  # the recorded series has the labels of the exported one
-            yield rule["expr"].replace("raftq:problems", "raftq_problems")
+        for rule in group["rules"]:  # a recorded series has the labels of the exported one
+            yield rule["expr"].replace("raftq:", "raftq_")
     yield from of_panels()
 
 
@@ -56,10 +56,12 @@ def asked_for(node: Any, by: frozenset[str] = frozenset()) -> Iterator[tuple[str
             yield from asked_for(part, by)
 
 
-def of_leader_with_learner() -> Iterator[Any]:
+def of_leader_with_learner_and_export() -> Iterator[Any]:
     learner = MemberStatus("far", "learner", "", "", "", 7, 0, 0, "1", is_voter=False)
     status = Status("c", "n1", "raft", "disk", 1, "n1", 7, members=(learner,))
-    text, _ = Metrics("1").render(Reading(Load(0, 0, 0, 0), status, [], 0, 0, 0), "")
+    metrics = Metrics("1")
+    metrics.record_export("c", 1)
+    text, _ = metrics.render(Reading(Load(0, 0, 0, 0), status, [], 0, 0, 0), "")
     return text_string_to_metric_families(text.decode())
 
 
@@ -73,7 +75,7 @@ async def shown() -> set[tuple[str, frozenset[str]]]:
         await peer.ask("POST", "/v1/modify", document={"deletes": [done]})
         text = (await peer.ask("GET", "/metrics")).body.decode()
     found = {UP}
-    for family in [*text_string_to_metric_families(text), *of_leader_with_learner()]:
+    for family in [*text_string_to_metric_families(text), *of_leader_with_learner_and_export()]:
         found |= {(family.name, frozenset())}
         found |= {(sample.name, frozenset(sample.labels)) for sample in family.samples}
     return found

@@ -118,6 +118,6 @@ async def test_export_and_import_end_with_admin_permission(tmp_path: Path) -> No
 
         with pytest.raises(Refusal, match="needs the permission admin"):
             await service.import_state(upload())
-        with pytest.raises(Refusal, match="needs the permission admin"):
+        with pytest.raises(Refusal, match="needs the permission backup"):
             await anext(export)
         assert node.service.quotas.exports.used == 0
