@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [quick, lint, coverage, demo, unit, conformance, integration, typescript, generated]
+        step: [quick, coverage, demo, unit, conformance, integration, typescript, lint, generated]
     steps:
       - uses: actions/checkout@v6
       - if: matrix.step == 'typescript'
