@@ -22,12 +22,17 @@ from tests.support.seeded.loop import VirtualLoop
 
 SEED: Final = int(os.environ.get("RAFTQ_TEST_SEED") or 0)
 RESEEDED_RUNS: Final = 4
-# These suites test other processes, which the seed does not reach, or choose seeds of their own.
-UNSEEDED_FOLDERS: Final = tuple(
-    f"tests/{name}/"
-    for name in ("chaos", "e2e", "fuzz", "integration", "simulation", "swarm", "typescript")
+# These suites test other processes, or have clocks of their own.
+REAL_TIME_FOLDERS: Final = (
+    "tests/chaos/",
+    "tests/conformance/postgres/",
+    "tests/e2e/",
+    "tests/fuzz/",
+    "tests/integration/",
+    "tests/simulation/",
+    "tests/swarm/",
+    "tests/typescript/",
 )
-REAL_TIME_FOLDERS: Final = (*UNSEEDED_FOLDERS, "tests/conformance/postgres/")
 _SEED_IN_ID: Final = re.compile(r"\[seed=\d+\]$|-seed=\d+(?=\]$)")
 
 world.install()
@@ -69,8 +74,6 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    if item.nodeid.startswith(UNSEEDED_FOLDERS):
-        return (yield)
     with world.entered(f"{_id_of(item)} {_seed_of(item)}", is_virtual=_is_virtual(item)):
         return (yield)
 
