@@ -8,6 +8,7 @@ from tests.support.client.workers import Held, serving
 from tests.support.waiting import until
 
 from raftq import DependencyError, Insert, Modification, PermissionDenied, Target, Worker
+from raftq.worker.leases.blocked_loop import _read_held_tasks
 from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import control_of
@@ -182,3 +183,55 @@ async def test_write_of_a_job_keeps_the_lease_after_another_change(client, clock
     lease.context.change_value("half done")
     await leases.writer._write([lease])
     assert (lease.end_reason, lease.task.version) == (None, 2)
+
+
+async def claimed_again_after_restore(client, clock):
+    """Return a pinned lease, and that of a later claim with the same version and number of claims."""
+    leases, old = await held_lease(client, clock)
+    old.follows_changes = True
+    assert leases.table.try_pin(old)
+    return leases, old, leases.table.hold(old.task)
+
+
+async def test_still_held_omits_the_lease_of_an_earlier_run(client, clock):
+    leases, old, new = await claimed_again_after_restore(client, clock)
+    assert leases.table.still_held([old, new]) == [new]
+    new.end("lost")
+    assert leases.table.still_held([old, new]) == []
+
+
+async def test_read_again_gives_an_earlier_run_no_version_of_the_later_one(client, clock):
+    leases, old, new = await claimed_again_after_restore(client, clock)
+    await client.renew([new.task])
+    await leases.requests.read_again([old])
+    assert (old.end_reason, old.task.version, new.end_reason) == ("lost", 1, None)
+
+
+async def test_read_again_gives_a_run_no_version_of_a_claim_that_is_on_its_way(client, clock):
+    leases, lease = await held_lease(client, clock)
+    lease.follows_changes = True
+    await clock.advance(31_000)
+    await client.claim("q")
+    await leases.requests.read_again([lease])
+    assert (lease.end_reason, lease.task.version) == ("lost", 1)
+
+
+async def test_write_with_of_an_earlier_run_leaves_the_later_one_alone(client, clock):
+    async def commit(_change):
+        pytest.fail("the earlier run has sent a request")
+
+    leases, old = await held_lease(client, clock)
+    await clock.advance(31_000)
+    new = leases.table.hold(*await client.claim("q"))
+    assert not await leases.writer.write_with(old.task, {"progress": 1}, commit)
+    assert not new.has_unwritten()
+
+
+@pytest.mark.parametrize("claimant", ["me", "other"])
+async def test_fallback_thread_does_not_renew_a_later_claim(client, clock, queue, claimant):
+    _, lease = await held_lease(client, clock)
+    known = {lease.task.id: lease.task}
+    assert await _read_held_tasks(client, known) == [lease.task]
+    await clock.advance(31_000)
+    await queue.async_client(claimant).claim("q")
+    assert await _read_held_tasks(client, known) == []
