@@ -8,6 +8,7 @@ from tests.support.in_process.backend_subjects import START_MS, Subject
 from tests.support.progress.episode import FEATURES, Episode
 from tests.support.progress.store import Entry
 from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.waiting import until
 
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.core import operations as op
@@ -75,11 +76,9 @@ async def test_claim_order_survives_failover_on_node_that_installed_snapshot(
         await repeat_through(old, log[:70])
         await cluster.start(new)
         assert len(await cluster.digests()) == 1
-        await cluster.until(
-            lambda: any(cluster.running(it)._sender.sent for it in cluster.backends)
-        )
+        await until(lambda: any(cluster.running(it)._sender.sent for it in cluster.backends))
         await cluster.end(old)
-        await cluster.until(lambda: cluster.backends[new].status().leader not in ("", old))
+        await until(lambda: cluster.backends[new].status().leader not in ("", old))
         await repeat_through(new, log[70:])
     finally:
         await cluster.close()

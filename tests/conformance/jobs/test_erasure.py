@@ -10,9 +10,10 @@ from types import SimpleNamespace
 import pytest
 import pytest_asyncio
 from tests.support.client.raftq_command import Ran, invoke
-from tests.support.client.workers import WAIT_TIMEOUT_S, serving
+from tests.support.client.workers import serving
 from tests.support.in_process.deployments import Cluster, over
 from tests.support.in_process.node import ELSEWHERE, POSTGRES, RAFT, http_server
+from tests.support.waiting import until
 
 import raftq
 from raftq.cli.error_messages import CONFLICT, NOTHING, OK
@@ -102,13 +103,15 @@ async def states_of(client: raftq.AsyncClient, path: str) -> str:
 async def work_until(cluster: Cluster, path: str, states: str) -> None:
     """Run the workers of both apps until the jobs at ``path`` have these states."""
     client = cluster.client()
+
+    async def has_states() -> bool:
+        return await states_of(client, path) == states
+
     async with (
         serving(shop.worker(client=cluster.client())),
         serving(billing.worker(client=cluster.client())),
-        asyncio.timeout(WAIT_TIMEOUT_S),
     ):
-        while await states_of(client, path) != states:
-            await asyncio.sleep(0.01)
+        await until(has_states)
 
 
 async def stored(cluster: Cluster, folder: Path) -> bytes:

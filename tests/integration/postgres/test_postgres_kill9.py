@@ -10,6 +10,7 @@ from tests.support.in_process.backend_subjects import NodeOverPostgres, Subject
 from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import PostgresServer, fresh_schema
 from tests.support.state_machine.task_table import modify
+from tests.support.waiting import until
 
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
@@ -36,8 +37,7 @@ class Ledger:
     async def more(self, changes: int) -> None:
         """Wait until so many more have been acknowledged."""
         wanted = len(self.inserted) + 2 * len(self.deleted) + changes
-        while len(self.inserted) + 2 * len(self.deleted) < wanted:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(self.inserted) + 2 * len(self.deleted) >= wanted)
 
     async def work(self, subject: Subject, name: str) -> None:
         number = 0

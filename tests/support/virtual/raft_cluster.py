@@ -181,9 +181,6 @@ class RaftCluster:
         async with asyncio.timeout(WAIT_S):
             return (await submitted(self.backends[node_id].submit, operations))[1]
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        await until(condition)
-
     async def some_leader(self) -> str:
         """Wait for a leader and return its id. On a busy machine, it can lose leadership at any time."""
         found = ""

@@ -4,7 +4,6 @@ import asyncio
 import sys
 
 import pytest
-from tests.support.seeded.loop import VirtualLoop
 from tests.unit.history.replicas import Log, Replica, limit_sqlite_parameters
 
 from raftq_cluster.history import keeper, store
@@ -32,32 +31,31 @@ async def intervals_until_write(busy_for: int) -> int:
 @pytest.mark.parametrize(
     ("busy_for", "expected"), [(0, 1), (2, 3), (sys.maxsize, keeper.MAX_INTERVALS)]
 )
-def test_history_postpones_a_write_only_while_it_is_busy(busy_for: int, expected: int) -> None:
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        assert runner.run(intervals_until_write(busy_for)) == expected
+@pytest.mark.asyncio
+async def test_history_postpones_a_write_only_while_it_is_busy(
+    busy_for: int, expected: int
+) -> None:
+    assert await intervals_until_write(busy_for) == expected
 
 
 @pytest.mark.parametrize("is_stuck", [False, True])
-def test_flush_history_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
-    async def run() -> None:
-        node = Replica(log := Log())
-        await node.history.write()
-        await node.history.start()
-        await log.end("a")
-        if is_stuck:
-            await node.history._writing.acquire()
-        listener = Service(log, history=node.history).shared.feed  # which a snapshot calls
-        flushing = asyncio.create_task(listener.flush_history())
-        await asyncio.sleep(TICK_S)
-        assert flushing.done() == bool(await node.database.read(store.last_expiry())) != is_stuck
-        await asyncio.sleep(keeper.FLUSH_S)
-        assert flushing.result() is None
-        if is_stuck:
-            node.history._writing.release()
-        await node.history.stop()
-
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(run())
+@pytest.mark.asyncio
+async def test_flush_history_waits_for_the_write_but_not_for_ever(is_stuck: bool) -> None:
+    node = Replica(log := Log())
+    await node.history.write()
+    await node.history.start()
+    await log.end("a")
+    if is_stuck:
+        await node.history._writing.acquire()
+    listener = Service(log, history=node.history).shared.feed  # which a snapshot calls
+    flushing = asyncio.create_task(listener.flush_history())
+    await asyncio.sleep(TICK_S)
+    assert flushing.done() == bool(await node.database.read(store.last_expiry())) != is_stuck
+    await asyncio.sleep(keeper.FLUSH_S)
+    assert flushing.result() is None
+    if is_stuck:
+        node.history._writing.release()
+    await node.history.stop()
 
 
 @pytest.mark.asyncio

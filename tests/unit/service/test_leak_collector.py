@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 import pytest
-from tests.support.seeded.loop import VirtualLoop
 
 from raftq_cluster.backends.member_changes import MemberChange, TransferLeadership
 from raftq_cluster.backends.status import Load, MemberStatus, Status
@@ -186,21 +185,18 @@ def test_leak_collector_of_a_sole_voter_waits_for_no_learner() -> None:
     assert node.pass_turns() == ["collect"]
 
 
-def test_leak_collector_checks_early_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.asyncio
+async def test_leak_collector_checks_early_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     node, times_ms = alone(), list[int]()
 
     async def check() -> None:
         times_ms.append(node.now_ms())
 
-    async def run() -> None:
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        monkeypatch.setattr(node, "now_ms", lambda: 7_000 + round(1_000 * (loop.time() - began_s)))
-        monkeypatch.setattr(node.collector, "check", check)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(node.collector.run(), 3 * TURN_MS / 1_000)
-
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(run())
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    monkeypatch.setattr(node, "now_ms", lambda: 7_000 + round(1_000 * (loop.time() - began_s)))
+    monkeypatch.setattr(node.collector, "check", check)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(node.collector.run(), 3 * TURN_MS / 1_000)
     assert [time_ms // TURN_MS for time_ms in times_ms] == [1, 2, 3]
     assert all(time_ms % TURN_MS < BEGIN_BY_MS for time_ms in times_ms)

@@ -1,7 +1,7 @@
 """The soak test measures the level of a process's memory, whenever the process trims it."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,20 +12,21 @@ from msgspec.structs import replace
 from tests.chaos.timeline import MEMORY, MIB
 from tests.soak import resources
 from tests.soak.events import Event, Events, LoadEnded, Started
-from tests.support.seeded.loop import VirtualLoop
+
+pytestmark = pytest.mark.asyncio
 
 HOUR_S = 3_600
 TRIM_S = 60.15  # a node's timer runs late, so its trims drift past the samples
 LEVEL_MIB = 200
 
-Measure = Callable[[float, float], resources.Trend]
+Measure = Callable[[float, float], Awaitable[resources.Trend]]
 
 
 @pytest.fixture
 def measure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Measure:
     """Sample a process for an hour. After each trim, it regains 30 MiB within ten seconds."""
 
-    async def sample(first_trim_s: float, leaked_mib: float) -> list[Event]:
+    async def measure(first_trim_s: float, leaked_mib: float) -> resources.Trend:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         events: list[Event] = [Started("a test", at_s=0), LoadEnded(0, at_s=HOUR_S)]
@@ -45,19 +46,15 @@ def measure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Measure:
         with suppress(TimeoutError):
             async with asyncio.timeout(HOUR_S):
                 await resources.Sampler(traffic, cluster, workers, tmp_path).sample_processes()
-        return events
-
-    def measure(first_trim_s: float, leaked_mib: float) -> resources.Trend:
-        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-            [trend] = resources.trends(Events(runner.run(sample(first_trim_s, leaked_mib))))
+        [trend] = resources.trends(Events(events))
         return trend
 
     return measure
 
 
-def test_level_of_memory_does_not_depend_on_the_time_of_the_trims(measure: Measure) -> None:
-    assert measure(4, 0).levels == pytest.approx([LEVEL_MIB] * 3, abs=1)
+async def test_level_of_memory_does_not_depend_on_the_time_of_the_trims(measure: Measure) -> None:
+    assert (await measure(4, 0)).levels == pytest.approx([LEVEL_MIB] * 3, abs=1)
 
 
-def test_leak_is_found_while_the_trims_drift_towards_the_samples(measure: Measure) -> None:
-    assert measure(0.5, 25).keeps_growing
+async def test_leak_is_found_while_the_trims_drift_towards_the_samples(measure: Measure) -> None:
+    assert (await measure(0.5, 25)).keeps_growing

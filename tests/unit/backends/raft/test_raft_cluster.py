@@ -7,6 +7,7 @@ import pytest_asyncio
 from msgspec.structs import astuple
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put, take
+from tests.support.waiting import until
 
 from free_ports import free_address
 from raftq.testing import ManualClock
@@ -52,7 +53,7 @@ async def test_three_nodes_with_same_list_form_one_cluster(three):
 async def test_submit_lets_insert_overtake_only_long_poll(three):
     leader = three.leader()
     for claim, count in (take("/a"), 0), (LongPoll(*astuple(take("/b"))), 1):
-        await three.until(lambda: three.running(leader).engine.is_quiescent)
+        await until(lambda: three.running(leader).engine.is_quiescent)
         claiming = submitted(three.backends[leader].submit, [claim])
         await three.do(leader, put(str(count), claim.queues[0]))
         _, (outcome,) = await claiming
@@ -83,8 +84,8 @@ async def test_empty_claim_creates_no_entry_on_any_node(three):
     await three.do("n1", put("a", "/other"))
     before = max(backend.status().index for backend in three.backends.values())
     # A node logs every claim while it has an entry left to apply.
-    await three.until(lambda: all(it.status().index == before for it in three.backends.values()))
-    await three.until(lambda: all(three.running(it).engine.is_quiescent for it in three.backends))
+    await until(lambda: all(it.status().index == before for it in three.backends.values()))
+    await until(lambda: all(three.running(it).engine.is_quiescent for it in three.backends))
     for node_id in three.backends:
         assert (await three.do(node_id, take()))[0] == Claimed(())
     assert max(backend.status().index for backend in three.backends.values()) == before
@@ -95,7 +96,7 @@ async def test_member_stops_when_data_dir_is_deleted(three, monkeypatch):
         raise StorageFailedError(path, "it is not there")
 
     monkeypatch.setattr(three.disks["n2"], "free_bytes", gone)
-    await three.until(lambda: three.fatal["n2"])
+    await until(lambda: three.fatal["n2"])
     assert "the data directory is gone" in three.fatal.pop("n2")[0]
     assert not three.backends["n2"].status().ready
 
@@ -111,7 +112,7 @@ async def test_status_reports_progress_and_addresses_of_peers(three):
 
     for backend in three.backends.values():
         backend._node.statuses.tick()
-    await three.until(lambda: len(known()) == 3)
+    await until(lambda: len(known()) == 3)
     index = three.backends["n1"].status().index
     assert known() == {(n, f"http-{n}", f"text-{n}", index, 0) for n in ("n1", "n2", "n3")}
 
@@ -124,7 +125,7 @@ async def test_status_reports_workers_and_uptime_of_peers(three):
     def known(node_id):
         return {m.id: [*m.workers] for m in three.backends[node_id].status().members}
 
-    await three.until(lambda: all(map(known("n1").get, ("n2", "n3"))))
+    await until(lambda: all(map(known("n1").get, ("n2", "n3"))))
     assert known("n1")["n2"] == [WorkerStatus("worker-of-n2", 6, 7, ("/a", "/b"))]
     assert all(member.up_ms >= 0 for member in three.backends["n1"].status().members)
 
@@ -154,7 +155,7 @@ async def test_node_problems_agree_on_all_nodes_if_the_leader_cannot_send_to_one
         names_link = len(first) == 2 and leader in first[0] and victim in first[0]
         return names_link and first[1] == "A file ? is gone" and others == [first, first]
 
-    await three.until(is_agreed)
+    await until(is_agreed)
 
 
 async def test_status_marks_node_lost_after_missed_reports(three, monkeypatch):
@@ -168,9 +169,9 @@ async def test_status_marks_node_lost_after_missed_reports(three, monkeypatch):
     def status():
         return next(one for one in three.backends[other].status().members if one.id == ended)
 
-    await three.until(lambda: status().last_contact_ms == 0)
+    await until(lambda: status().last_contact_ms == 0)
     await three.end(ended)
-    await three.until(lambda: not running.engine.is_connected(ended))
+    await until(lambda: not running.engine.is_connected(ended))
     assert status().role == "follower"
     clock.jump(3_000)
     assert status().role == "lost"
@@ -182,7 +183,7 @@ async def test_cluster_continues_after_leader_loss(three):
     for node_id in three.backends:
         assert isinstance((await three.do(node_id, put(f"after {node_id}")))[0], Modified)
     await three.start(lost)
-    await three.until(lambda: three.backends[lost].status().ready)
+    await until(lambda: three.backends[lost].status().ready)
     assert len(await three.digests()) == 1
 
 
@@ -204,9 +205,9 @@ async def test_long_absent_follower_catches_up_by_snapshot():
     for number in range(400):
         await cluster.do(cluster.leader(), put(f"{number}", value=b"x" * 100))
     leader = cluster.running(cluster.leader())
-    await cluster.until(lambda: leader._files.store.wal.memory.base_index > 50)
+    await until(lambda: leader._files.store.wal.memory.base_index > 50)
     await cluster.start(away)
-    await cluster.until(lambda: cluster.backends[away].status().index >= 400)
+    await until(lambda: cluster.backends[away].status().index >= 400)
     assert len(await cluster.digests()) == 1
     assert leader._sender.sent >= 1
     await cluster.end(away)  # and what it got is on its disk
@@ -226,7 +227,7 @@ async def test_briefly_absent_follower_catches_up_without_snapshot():
     leader = cluster.running(cluster.leader())
     assert [name for name in cluster.disks[cluster.leader()].paths() if name.suffix == ".snap"]
     await cluster.start(away)
-    await cluster.until(lambda: cluster.backends[away].status().index >= 400)
+    await until(lambda: cluster.backends[away].status().index >= 400)
     assert leader._sender.sent == 0
     assert leader._files.store.wal.memory.base_index < 50
     assert len(await cluster.digests()) == 1
@@ -246,7 +247,7 @@ async def test_standalone_node_with_tasks_grows_to_three():
         membership.tick()
         return [m.id for m in cluster.running("n1").engine.members if m.voter]
 
-    await cluster.until(lambda: voters() == ["n1", "n2", "n3"])
+    await until(lambda: voters() == ["n1", "n2", "n3"])
     assert len(await cluster.digests()) == 1
     await cluster.end("n1")
     assert [t.id for t in (await cluster.do("n3", take()))[0].tasks] == ["kept"]
@@ -259,9 +260,7 @@ async def test_lost_node_can_be_removed_and_replaced(three):
     leader = three.running(three.leader())
     await leader.peers.changes.request_change("remove", lost)
     await three.join("n4", three.leader())
-    await three.until(
-        lambda: leader.peers.changes.tick() or len(leader.engine.consensus.voters) == 3
-    )
+    await until(lambda: leader.peers.changes.tick() or len(leader.engine.consensus.voters) == 3)
     assert lost not in leader.engine.consensus.voters
     assert isinstance((await three.do("n4", put("a")))[0], Modified)
 
@@ -293,9 +292,7 @@ async def join_as_a_voter(cluster, leader):
     """Start a node ``n4`` and wait until the leader has it as a voter."""
     await cluster.join("n4", leader)
     running = cluster.running(leader)
-    await cluster.until(
-        lambda: running.peers.changes.tick() or "n4" in running.engine.consensus.voters
-    )
+    await until(lambda: running.peers.changes.tick() or "n4" in running.engine.consensus.voters)
 
 
 async def test_returning_node_finds_leader_that_joined_meanwhile(three):
@@ -307,7 +304,7 @@ async def test_returning_node_finds_leader_that_joined_meanwhile(three):
     await three.end(replaced)
     await three.running(leader).peers.changes.request_change("transfer", "n4")
     await three.start(away)  # all that it knows of n4 is what others say
-    await three.until(lambda: three.backends[away].status().ready)
+    await until(lambda: three.backends[away].status().ready)
     assert isinstance((await three.do(away, put("a")))[0], Modified)
 
 
@@ -316,14 +313,14 @@ async def test_returning_node_votes_for_member_that_joined_meanwhile(three):
     away, other = [node_id for node_id in three.backends if node_id != leader]
     await three.end(away)
     await join_as_a_voter(three, leader)
-    await three.until(lambda: "n4" in three.running(other).engine.consensus.voters)
+    await until(lambda: "n4" in three.running(other).engine.consensus.voters)
     await three.end(other)
     await three.end(leader)
     # What the leader has sent to n4 alone: only n4 can be elected by the remaining nodes.
     engine = three.running("n4").engine
     engine._config_log.append(engine.raft.term, config_command(engine.members))
     await asyncio.gather(three.start(away), three.start(other))
-    await three.until(lambda: three.backends[away].status().ready)
+    await until(lambda: three.backends[away].status().ready)
     assert three.leader() == "n4"
 
 
@@ -336,9 +333,9 @@ async def test_leader_removed_by_uncommitted_list_truncates_it(three):
     engine._config_log.append(engine.raft.term, config_command(others))
     await three.end(follower)
     await three.running(leader).peers.changes.request_change("transfer", transferee)
-    await three.until(lambda: three.running(transferee).engine.is_established_leader)
+    await until(lambda: three.running(transferee).engine.is_established_leader)
     await three.start(follower)
-    await three.until(lambda: three.backends[follower].status().ready)
+    await until(lambda: three.backends[follower].status().ready)
     assert transferee in three.running(follower).engine.consensus.voters
 
 
@@ -354,7 +351,7 @@ async def test_leadership_transfer_works_through_any_node(three):
     leader = three.leader()
     transferee, other = [node_id for node_id in three.backends if node_id != leader]
     await three.running(other).peers.changes.request_change("transfer", transferee)
-    await three.until(lambda: three.running(transferee).engine.is_established_leader)
+    await until(lambda: three.running(transferee).engine.is_established_leader)
 
 
 async def test_membership_change_losing_majority_is_rejected(three):
@@ -362,7 +359,7 @@ async def test_membership_change_losing_majority_is_rejected(three):
     first, second = [node_id for node_id in three.backends if node_id != leader]
     await three.end(first)
     consensus = three.running(leader).engine.consensus
-    await three.until(lambda: not consensus.is_recently_active(first))
+    await until(lambda: not consensus.is_recently_active(first))
     with pytest.raises(RpcError, match="only 1 of the 2 voters"):
         await three.running(leader).peers.changes.request_change("remove", second)
 
@@ -421,7 +418,7 @@ async def moved(cluster, plan_of):
         await cluster.end(node_id)
     cluster.addresses = {node_id: free_address() for node_id in cluster.addresses}
     await asyncio.gather(*(cluster.start(id_, plan_of(id_)) for id_ in cluster.addresses))
-    await cluster.until(lambda: bool(cluster.leader()))
+    await until(lambda: bool(cluster.leader()))
 
 
 async def test_relocated_nodes_reconnect_by_new_initial_cluster(three):
@@ -429,7 +426,7 @@ async def test_relocated_nodes_reconnect_by_new_initial_cluster(three):
     await moved(three, lambda _id: InitialCluster(dict(three.addresses)))
     await three.do("n3", put("b"))
     addresses = set(three.addresses.values())
-    await three.until(lambda: {m.peer for m in three.backends["n1"].status().members} == addresses)
+    await until(lambda: {m.peer for m in three.backends["n1"].status().members} == addresses)
     assert len(await three.digests()) == 1
 
 
@@ -470,7 +467,7 @@ async def test_leader_with_full_disk_transfers_to_node_with_space(three):
     other = next(node_id for node_id in three.backends if node_id != before)
     three.disks[other].room_bytes = 1_000
     three.disks[before].room_bytes = 1_000
-    await three.until(lambda: three.leader() not in {"", before, other})
+    await until(lambda: three.leader() not in {"", before, other})
     await three.do(before, put("a"))
     assert len(await three.digests()) == 1
 
@@ -480,12 +477,12 @@ async def test_leader_with_stalled_disk_transfers_and_peers_see_why(three):
     three.stalled[before] = []
     other = next(node_id for node_id in three.backends if node_id != before)
     written = asyncio.create_task(three.do(other, put("a")))
-    await three.until(lambda: three.leader() not in {"", before})
+    await until(lambda: three.leader() not in {"", before})
     await written
-    await three.until(lambda: [member.id for member in three.running(other).statuses.members()
+    await until(lambda: [member.id for member in three.running(other).statuses.members()
                                if member.disk_stalled and member.disk_ms is not None] == [before])  # fmt: skip
     three.unstall_disk(before)
-    await three.until(
+    await until(
         lambda: not any(member.disk_stalled for member in three.running(other).statuses.members())
     )
     assert len(await three.digests()) == 1
@@ -497,13 +494,13 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     backend, told = three.backends[follower], []
     three.stalled[follower] = []
     await three.do(leader, put("a"))
-    await three.until(lambda: "stalled" in backend.status().outage)
+    await until(lambda: "stalled" in backend.status().outage)
     backend.submit([put("b")], lambda _index, outcomes: told.extend(outcomes))
     assert told[-1] == NotDone("unavailable", "the disk of this node is stalled")
     with pytest.raises(BackendError, match="is stalled"):
         await backend.read(Time())
     three.unstall_disk(follower)
-    await three.until(lambda: backend.status().ready)
+    await until(lambda: backend.status().ready)
     await three.do(follower, put("c"))
     assert len(await three.digests()) == 1
 
@@ -515,7 +512,7 @@ async def test_node_stops_and_is_critical_if_the_leader_lacks_its_committed_entr
     term, rows = raft.term + 1, ((raft.term + 1, b"\x01"),)
     append = AppendEntries(term, 1, 0, 0, raft.commit_index - 1, raft.term, True, rows)
     three.running(leader).engine.send(follower, append)
-    await three.until(lambda: three.fatal[follower])
+    await until(lambda: three.fatal[follower])
     assert f"lacks entry {append.prev_index + 1}, which" in three.fatal[follower].pop()
     await three.stop(follower)
     (problem,) = node_problems(three.backends[leader].status(), 0)
@@ -530,7 +527,7 @@ async def test_leader_stays_if_all_disks_stall(three):
     for node_id in three.backends:
         three.stalled[node_id] = []
     written = asyncio.create_task(three.do(leader, put("a")))
-    await three.until(lambda: three.running(leader).statuses.disk_stalled)
+    await until(lambda: three.running(leader).statuses.disk_stalled)
     assert not three.running(leader).engine.transfer.transferee
     for node_id in three.backends:
         three.unstall_disk(node_id)
@@ -544,9 +541,9 @@ async def test_leader_stays_if_all_disks_are_full(three):
     running = three.running(leader)
     for node_id in others:
         three.disks[node_id].room_bytes = 1_000
-    await three.until(lambda: not any(map(running.statuses.has_disk_space, others)))
+    await until(lambda: not any(map(running.statuses.has_disk_space, others)))
     three.disks[leader].room_bytes = 1_000
-    await three.until(lambda: running.statuses.is_full)
+    await until(lambda: running.statuses.is_full)
     assert not running.engine.transfer.transferee
     await three.do(leader, put("a"))
     assert three.leader() == leader
@@ -556,7 +553,7 @@ async def test_leader_with_full_disk_does_not_transfer_to_lagging_node(three, mo
     monkeypatch.setattr(disk_watch, "MAX_TRANSFEREE_LAG", -1)  # all others lack more than this
     leader = three.leader()
     three.disks[leader].room_bytes = 1_000
-    await three.until(lambda: three.running(leader).statuses.is_full)
+    await until(lambda: three.running(leader).statuses.is_full)
     assert not three.running(leader).engine.transfer.transferee
     await three.do(leader, put("a"))
     assert three.leader() == leader
@@ -566,10 +563,10 @@ async def test_node_with_space_again_is_eligible_to_lead(three):
     full = next(node_id for node_id in three.backends if node_id != three.leader())
     board = three.running(three.leader()).statuses
     three.disks[full].room_bytes = 1_000
-    await three.until(lambda: not board.has_disk_space(full))
+    await until(lambda: not board.has_disk_space(full))
     assert {member.id for member in board.members() if member.is_full} == {full}
     three.disks[full].room_bytes = 1 << 40
-    await three.until(lambda: board.has_disk_space(full))
+    await until(lambda: board.has_disk_space(full))
 
 
 async def test_load_has_the_limits_of_the_replicas_that_a_write_needs(three):
@@ -578,9 +575,9 @@ async def test_load_has_the_limits_of_the_replicas_that_a_write_needs(three):
     load, statuses = three.backends[leader].load, three.running(leader).statuses
     three.running(small).capacity._max_memory_bytes = 5_000
     three.disks[small].room_bytes = 1_000
-    await three.until(lambda: load().max_memory == (5_000, small))
+    await until(lambda: load().max_memory == (5_000, small))
     assert not statuses.has_disk_space(small)
     assert load().disk_room.size_bytes > 0
     await three.end(other)
-    await three.until(lambda: load().disk_room.size_bytes < 0)
+    await until(lambda: load().disk_room.size_bytes < 0)
     assert load().disk_room.node == small

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.queue_gc import BATCH_SIZE, Collector
@@ -39,9 +40,9 @@ async def test_collector_continues_on_next_leader(three):
     leader = three.backends["n1"].status().leader
     await three.end(leader)
     survivors = [node_id for node_id in three.backends if node_id != leader]
-    await three.until(lambda: three.backends[survivors[0]].status().leader in survivors)
+    await until(lambda: three.backends[survivors[0]].status().leader in survivors)
     for node_id in survivors:
-        await three.until(lambda node_id=node_id: three.backends[node_id].status().ready)
+        await until(lambda node_id=node_id: three.backends[node_id].status().ready)
         await Collector(three.backends[node_id]).sweep()
     await three.start(leader)
     assert len(await three.digests()) == 1

@@ -6,6 +6,7 @@ from tests.support.state_machine.later_version import LATER, LATER_FORMATS, is_l
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.member_changes import RaiseFormat
@@ -46,13 +47,13 @@ async def upgrade(cluster, *ids):
 async def allow(cluster, through):
     """Allow the later format; every member has said by now what it reads."""
     statuses = cluster.running(through).statuses
-    await cluster.until(lambda: 0 not in statuses.max_formats().values())
+    await until(lambda: 0 not in statuses.max_formats().values())
     await cluster.backends[through].change_members(RaiseFormat())
 
 
 async def allow_everywhere(cluster):
     await allow(cluster, "n1")
-    await cluster.until(lambda: formats(cluster) == {LATER})
+    await until(lambda: formats(cluster) == {LATER})
 
 
 async def downgraded(cluster, node_id):
@@ -84,7 +85,7 @@ async def test_later_format_is_written_only_after_upgrade_command(three):
     await allow(three, follower)
     assert three.backends[follower].status().log_format == LATER
     await three.backends[follower].change_members(RaiseFormat())  # again
-    await three.until(lambda: formats(three) == {LATER})
+    await until(lambda: formats(three) == {LATER})
     assert isinstance((await three.do("n2", put("later")))[0], Modified)
     assert wrote_later(three)
     assert len(await three.digests()) == 1
@@ -108,7 +109,7 @@ async def test_upgrade_is_rejected_until_lost_node_is_removed(three):
     await upgrade(three, "n1", "n2")
     await three.end("n3")
     statuses = three.running("n1").statuses
-    await three.until(lambda: not statuses.max_formats()["n3"])
+    await until(lambda: not statuses.max_formats()["n3"])
     with pytest.raises(BackendError, match="node n3 is lost"):
         await three.backends["n1"].change_members(RaiseFormat())
     await three.running("n1").peers.changes.request_change("remove", "n3")

@@ -13,6 +13,7 @@ from tests.support.in_process.services import ask
 from tests.support.in_process.shard_pair import client_of
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 import raftq
 from raftq_cluster.backends.raft.backend import RaftBackend
@@ -64,7 +65,7 @@ class ServingCluster(RaftCluster):
         machine = applier.machine
         for number in range(2 * CONSIDER_EVERY):
             await self.do(self.leader(), put(f"{number}", value=bytes(5_000)))
-        await self.until(lambda: applier.machine is not machine)
+        await until(lambda: applier.machine is not machine)
 
 
 @pytest_asyncio.fixture
@@ -88,7 +89,7 @@ async def test_update_gets_reply_that_reaches_the_follower_in_a_snapshot(cluster
     name = cluster.follower()
     leader, follower = cluster.services[cluster.leader()], cluster.services[name]
     update = asyncio.create_task(add(follower, 1))
-    await cluster.until(lambda: follower.quotas.watches.used == 2)  # the sender and the poll
+    await until(lambda: follower.quotas.watches.used == 2)  # the sender and the poll
     await ask(follower, "task", id="w")  # ends after the poll's first read
     async with client_of(leader) as client, AsyncExitStack() as stack:
         with cluster.losing_entries(name):

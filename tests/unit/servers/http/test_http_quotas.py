@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 from tests.support.auth.tokens import Tokens, all_but
-from tests.support.in_process.http_node import Node, request, serving
+from tests.support.in_process.http_node import request, serving
 from tests.support.in_process.node import ANSWER_S
+from tests.support.waiting import until
 
 from raftq_cluster.service.limits import Limits
 
@@ -21,13 +22,6 @@ VALUE = "x" * 1_000_000
 @pytest.fixture
 def tokens(tmp_path: Path) -> Tokens:
     return Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
-
-
-async def until_at_quota(node: Node) -> None:
-    """Return once the greedy token has used up its quota of unread responses."""
-    async with asyncio.timeout(ANSWER_S):
-        while node.service.quotas.unread.has_capacity("greedy"):
-            await asyncio.sleep(0)
 
 
 async def test_connection_quota_applies_per_token(tokens: Tokens) -> None:
@@ -76,7 +70,7 @@ async def test_claim_response_waits_until_token_reads_pending_responses(tokens: 
         lazy.stop_reading()
         claim = {"queues": ["/a"], "limit": 8}
         await lazy.send(request("POST", "/v1/claim", [GREEDY], document=claim))
-        await until_at_quota(node)
+        await until(lambda: not node.service.quotas.unread.has_capacity("greedy"))
         async with node.peer() as other:
             answering = asyncio.create_task(
                 other.ask("POST", "/v1/claim", GREEDY, document={"queues": ["/a"]})

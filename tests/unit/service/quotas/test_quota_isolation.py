@@ -1,6 +1,5 @@
 """For each quota: a greedy tenant does not starve another one. A limit without a greedy client fails a test."""
 
-import asyncio
 import re
 import socket
 from collections.abc import Awaitable, Callable
@@ -10,7 +9,6 @@ from typing import Final
 import pytest
 from tests.support.in_process import text_node
 from tests.support.in_process.http_node import request
-from tests.support.in_process.node import ANSWER_S
 from tests.support.in_process.shared_node import (
     GREEDY,
     HONEST,
@@ -20,6 +18,7 @@ from tests.support.in_process.shared_node import (
     text_call,
 )
 from tests.support.protocols.http2_peer import MODIFY, http2_peer
+from tests.support.waiting import until
 
 import raftq_cluster
 from raftq.testing.clock import settle
@@ -86,9 +85,7 @@ async def send_halves(node: SharedNode) -> None:
         peer, _ = await node.text_peer(GREEDY)
         await peer.send(b"2 enq /a 200000 " + b"x" * 150_000)
         await (await node.http_peer()).send(head + b"x")
-    async with asyncio.timeout(ANSWER_S):
-        while received.used < received.limit_for(GREEDY) - 200_000:
-            await asyncio.sleep(0)
+    await until(lambda: received.used >= received.limit_for(GREEDY) - 200_000)
 
 
 async def leave_answers_unread(node: SharedNode) -> None:
@@ -191,9 +188,7 @@ async def send_without_token(node: SharedNode) -> None:
         http = await node.http_peer()
         http.stop_reading()
         await http.send(request("GET", "/openapi.json") * 4)
-    async with asyncio.timeout(ANSWER_S):
-        while node.service.quotas.received_unauthenticated.used < 2**19:
-            await asyncio.sleep(0)
+    await until(lambda: node.service.quotas.received_unauthenticated.used >= 2**19)
     assert node.service.quotas.received.used == node.service.quotas.unread.used == 0
 
 

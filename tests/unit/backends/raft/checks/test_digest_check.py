@@ -8,6 +8,7 @@ from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY, RaftNode
 from tests.support.virtual.raft_operations import drop, put
+from tests.support.waiting import until
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.raft.backend import RaftBackend
@@ -57,7 +58,7 @@ async def test_verify_digest_is_isolated_from_concurrent_writes(three, monkeypat
 
     three.running("n1").applier.on_digest(at_the_entry)
     three.backends["n1"].submit([Verify()], lambda index, _outcomes: told.append(index))
-    await three.until(lambda: bool(told))
+    await until(lambda: bool(told))
     await three.do("n1", *(drop(f"{number}", 0) for number in range(50)))
     found = await verified(three, "n1", told[0])
     assert states(found) == {"n1": SAME, "n2": SAME, "n3": SAME}
@@ -68,12 +69,12 @@ async def test_verify_stops_node_with_diverged_digest(three):
     odd = three.follower()
     plant(three.running(odd).applier, "keeps a wrong value")
     await three.do("n1", put("a", value=b"123"))
-    await three.until(lambda: three.running("n1").hash_check.verified_index > 0)
+    await until(lambda: three.running("n1").hash_check.verified_index > 0)
     assert not any(three.fatal.values())
     other = next(node_id for node_id in three.backends if node_id != odd)
     found = await verified(three, other)
     assert states(found) == {**dict.fromkeys(three.backends, SAME), odd: DIFFERENT}
-    await three.until(lambda: bool(three.fatal[odd]))
+    await until(lambda: bool(three.fatal[odd]))
     assert f"differs from that of a majority at entry {found.entry}" in three.fatal[odd][0]
     report = three.disks[odd].content(DIRECTORY / DIVERGED_REPORT_NAME).decode()
     assert "digest of the whole state" in report
@@ -85,7 +86,7 @@ async def test_verify_stops_diverged_leader(three):
     plant(three.running(odd).applier, "keeps a wrong value")
     await three.do(three.follower(), put("a", value=b"123"))
     await verified(three, three.follower())
-    await three.until(lambda: bool(three.fatal[odd]))
+    await until(lambda: bool(three.fatal[odd]))
 
 
 async def test_verify_reports_unreachable_member_as_silent(three):
@@ -96,9 +97,9 @@ async def test_verify_reports_unreachable_member_as_silent(three):
     assert states(found) == {**dict.fromkeys(three.backends, SAME), silent: SILENT}
     await three.start(silent)
     # It meets the entry in its log, which is young: so it can still say what it had.
-    await three.until(lambda: three.backends[silent].status().ready)
+    await until(lambda: three.backends[silent].status().ready)
     # A ready node may so far be connected only to the leader.
-    await three.until(lambda: three.running(asked).engine.is_connected(silent))
+    await until(lambda: three.running(asked).engine.is_connected(silent))
     assert states(await verified(three, asked, found.entry))[silent] == SAME
 
 
@@ -120,7 +121,7 @@ async def test_verify_stops_follower_when_two_nodes_differ():
     stops = cluster.follower()
     found = await verified(cluster, cluster.leader())
     assert states(found) == {cluster.leader(): SAME, stops: DIFFERENT}
-    await cluster.until(lambda: bool(cluster.fatal[stops]))
+    await until(lambda: bool(cluster.fatal[stops]))
     await cluster.close()
 
 
@@ -149,7 +150,7 @@ async def test_verify_has_no_digest_if_state_is_replaced_meanwhile(three, monkey
         asyncio.get_running_loop().call_soon(replace, index)
 
     three.backends["n1"].submit([Verify()], answered)
-    await three.until(lambda: bool(told))
+    await until(lambda: bool(told))
     found = await verified(three, "n1", told[0])
     assert states(found)["n1"] == NONE
     assert machine.copies is None

@@ -4,6 +4,7 @@ import pytest
 import pytest_asyncio
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put, take
+from tests.support.waiting import until
 
 from raftq_cluster.core.outcomes import Claimed, Modified
 
@@ -25,7 +26,7 @@ def clock_of(cluster, node_id, of):
 
 
 async def until_known(cluster, of, state):
-    await cluster.until(lambda: {clock_of(cluster, id_, of) for id_ in cluster.backends} == {state})
+    await until(lambda: {clock_of(cluster, id_, of) for id_ in cluster.backends} == {state})
 
 
 @pytest.mark.parametrize("jump_ms", [DAY_MS, -DAY_MS])
@@ -34,7 +35,7 @@ async def test_leader_clock_jump_transfers_leadership_and_is_reported(cluster, j
     before = cluster.leader()
     assert isinstance((await cluster.do("n1", put("a")))[0], Modified)
     cluster.wall_offset_ms[before] = jump_ms
-    await cluster.until(lambda: cluster.leader() not in {"", before})
+    await until(lambda: cluster.leader() not in {"", before})
     await until_known(cluster, before, "off")
     offsets = [m.clock_offset_ms for m in cluster.backends["n1"].status().members if m.id == before]
     assert abs(offsets[0] - jump_ms) < 1_000
@@ -57,14 +58,14 @@ async def test_node_starting_with_wrong_clock_neither_leads_nor_moves_time(clust
     assert cluster.leader() in {"n2", "n3"}
     await cluster.do("n1", put("a"))
     now_ms = cluster.backends[cluster.leader()].now_ms()
-    await cluster.until(lambda: abs(cluster.backends["n1"].now_ms() - now_ms) < 30_000)
+    await until(lambda: abs(cluster.backends["n1"].now_ms() - now_ms) < 30_000)
     assert len(await cluster.digests()) == 1
 
 
 async def test_cluster_elects_leader_when_no_clocks_agree(cluster):
     cluster.wall_offset_ms = {"n1": 0, "n2": DAY_MS, "n3": -DAY_MS}
     await cluster.form(3)
-    await cluster.until(lambda: bool(cluster.leader()))
+    await until(lambda: bool(cluster.leader()))
     assert isinstance((await cluster.do("n2", put("a")))[0], Modified)
     await until_known(cluster, "n1", "split")
 
@@ -85,7 +86,7 @@ async def test_node_suspended_for_an_hour_explains_how_to_catch_up(cluster, capl
     await cluster.form(1)
     cluster.wall_offset_ms["n1"] = 3_600_000  # no clock but the wall clock knows of the pause
     with caplog.at_level("ERROR"):
-        await cluster.until(lambda: "s behind this node's clock" in caplog.text)
+        await until(lambda: "s behind this node's clock" in caplog.text)
     assert "stop all nodes and start them again" in caplog.text
     await cluster.end("n1")
     await cluster.start("n1")
@@ -97,5 +98,5 @@ async def test_cluster_started_with_wrong_clock_warns_after_correction(cluster, 
     await cluster.form(1)
     cluster.wall_offset_ms["n1"] = 0
     with caplog.at_level("ERROR"):
-        await cluster.until(lambda: "s ahead of this node's clock" in caplog.text)
+        await until(lambda: "s ahead of this node's clock" in caplog.text)
     assert "arrive that many seconds early" in caplog.text

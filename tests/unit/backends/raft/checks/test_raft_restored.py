@@ -6,6 +6,7 @@ import copy
 import pytest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq_cluster.backends.raft.checks import rollback_detector
 from raftq_cluster.config import StartError
@@ -35,9 +36,7 @@ async def until_reported(cluster, node_id, by):
     """Wait until the peers have a node's log position, which it reports once a second."""
     index = by.status().index
     others = [id_ for id_ in cluster.backends if id_ != node_id]
-    await cluster.until(
-        lambda: all(index_reported_by(cluster, node_id, at) >= index for at in others)
-    )
+    await until(lambda: all(index_reported_by(cluster, node_id, at) >= index for at in others))
 
 
 async def test_restored_data_dir_is_rejected_without_harming_cluster(three):
@@ -66,7 +65,7 @@ async def test_restored_data_dir_is_rejected_by_restarted_peers(three):
     # With n3 alone there would have been a majority that has forgotten what was acknowledged.
     assert three.leader() == ""
     await three.start("n2")
-    await three.until(lambda: bool(three.leader()))
+    await until(lambda: bool(three.leader()))
     assert isinstance((await three.do("n2", put("b")))[0], Modified)
 
 

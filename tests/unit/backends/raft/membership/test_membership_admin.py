@@ -6,6 +6,7 @@ import pytest
 import pytest_asyncio
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from raftq.cli.invocation import TIMEOUT_S
 from raftq_cluster.backends.api import BackendError
@@ -49,10 +50,7 @@ async def refused(cluster: RaftCluster, node_id: str, change: MemberChange) -> B
 async def wait_with(cluster: RaftCluster, node_id: str) -> "asyncio.Task[object]":
     """Start a node that waits to be added; done once it serves."""
     starting = asyncio.create_task(cluster.start(node_id, WAITING))
-    network = cluster.backends.get(node_id)
-    while network is None or not await is_there(cluster, node_id):
-        await asyncio.sleep(0)
-        network = cluster.backends.get(node_id)
+    await until(lambda: node_id in cluster.backends and is_there(cluster, node_id))
     return starting
 
 
@@ -69,7 +67,7 @@ async def is_there(cluster: RaftCluster, node_id: str) -> bool:
 async def test_transfer_leadership_works_through_follower(three: RaftCluster) -> None:
     transferee = three.follower()
     await three.backends[transferee].change_members(TransferLeadership(transferee))
-    await three.until(lambda: all(b.status().leader == transferee for b in three.backends.values()))
+    await until(lambda: all(b.status().leader == transferee for b in three.backends.values()))
 
 
 async def test_add_member_promotes_waiting_node_after_catch_up(
@@ -78,7 +76,7 @@ async def test_add_member_promotes_waiting_node_after_catch_up(
     starting = await wait_with(three, "n4")
     await three.backends[three.follower()].change_members(AddMember(three.addresses["n4"], True))
     await starting
-    await three.until(lambda: "n4" in voters(three, "n4"))
+    await until(lambda: "n4" in voters(three, "n4"))
     assert isinstance((await three.do("n4", put("through n4")))[0], Modified)
     assert len(await three.digests()) == 1
 
@@ -104,7 +102,7 @@ async def test_add_member_shows_new_node_as_lost_only_after_its_own_silence(
     assert leader.status().members[-1].role == "learner"
     await starting
     await three.stop("n4")
-    await three.until(lambda: leader.status().members[-1].role == "lost")
+    await until(lambda: leader.status().members[-1].role == "lost")
 
 
 async def test_add_member_is_idempotent(three: RaftCluster) -> None:
@@ -141,7 +139,7 @@ async def test_add_member_rejects_unreachable_or_foreign_node(three: RaftCluster
 async def test_remove_member_stops_follower_with_message(three: RaftCluster) -> None:
     gone = three.follower()
     await three.backends[three.leader()].change_members(RemoveMember(gone))
-    await three.until(lambda: bool(three.fatal[gone]))
+    await until(lambda: bool(three.fatal[gone]))
     assert three.fatal[gone][0].startswith(f"node {gone} was removed from cluster ")
     await three.end(gone)
     assert isinstance((await three.do(three.leader(), put("after")))[0], Modified)
@@ -153,7 +151,7 @@ async def test_ban_member_blocks_rejoin_until_lifted(three: RaftCluster) -> None
         node_id for node_id in sorted(three.backends) if node_id not in {gone, three.leader()}
     )
     await three.backends[other].change_members(BanMember(gone, undo=False))
-    await three.until(lambda: bool(three.fatal[gone]))
+    await until(lambda: bool(three.fatal[gone]))
     await three.end(gone)
     del three.disks[gone]
     with pytest.raises(StartError, match=f"node {gone} is banned from this cluster"):
@@ -174,8 +172,8 @@ async def test_remove_member_transfers_leadership_first(three: RaftCluster) -> N
     old = three.leader()
     await three.backends[old].change_members(RemoveMember(old))
     rest = [node_id for node_id in three.backends if node_id != old]
-    await three.until(lambda: all(voters(three, node_id) == rest for node_id in rest))
-    await three.until(lambda: bool(three.fatal[old]))
+    await until(lambda: all(voters(three, node_id) == rest for node_id in rest))
+    await until(lambda: bool(three.fatal[old]))
 
 
 @pytest.mark.parametrize("change", [RemoveMember("n1"), TransferLeadership("")])
@@ -197,7 +195,7 @@ async def test_remove_member_rejects_loss_of_majority(three: RaftCluster) -> Non
     dead, alive = sorted(set(three.backends) - {three.leader()})
     await three.end(dead)
     leader = three.leader()
-    await three.until(lambda: not three.running(leader).engine.consensus.is_recently_active(dead))
+    await until(lambda: not three.running(leader).engine.consensus.is_recently_active(dead))
     last = await refused(three, leader, RemoveMember(alive))
     assert (last.code, "only 1 of the 2 voters" in last.detail) == ("change_refused", True)
     await three.backends[alive].change_members(RemoveMember(dead))
@@ -221,9 +219,9 @@ async def test_replace_member_explains_rejection_at_voter_limit() -> None:
         error = await refused(seven, asked, ReplaceMember("n7", "n8"))
         assert "at most 7 voters" in error.detail
         await seven.end("n7")
-        await seven.until(lambda: bool(seven.leader()))
+        await until(lambda: bool(seven.leader()))
         await seven.backends["n8"].change_members(RemoveMember("n7"))
-        await seven.until(lambda: "n8" in voters(seven, "n8"))
+        await until(lambda: "n8" in voters(seven, "n8"))
     finally:
         await seven.close()
 
@@ -243,7 +241,7 @@ async def test_replace_member_swaps_dead_node_under_load(three: RaftCluster) -> 
     await replacing
     await starting
     assert count > 0
-    await three.until(lambda: voters(three, "n4") == sorted(three.backends))
+    await until(lambda: voters(three, "n4") == sorted(three.backends))
     assert len(await three.digests()) == 1
 
 

@@ -9,6 +9,7 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import DIRECTORY
 from tests.support.virtual.raft_operations import put
+from tests.support.waiting import until
 
 from free_ports import free_address
 from raftq_cluster.backends import lasting_failure
@@ -67,7 +68,7 @@ async def test_join_waits_until_founder_has_restarted_with_join_wait(
     monkeypatch.setattr(lasting_failure, "LASTING_S", 0.0)
     await cluster.start("n1", founding)
     joining = asyncio.create_task(cluster.join("n2", through="n1"))
-    await cluster.until(lambda: joining.done() or "--join wait" in caplog.text)
+    await until(lambda: joining.done() or "--join wait" in caplog.text)
     assert votes(cluster, "n1") == {"n1": True}
     assert "--join wait" in cluster.backends["n1"].status().failures[0]
     await cluster.end("n1")
@@ -80,7 +81,7 @@ async def test_add_member_is_refused_by_founder(cluster, founding, caplog):
     caplog.set_level("INFO")
     await cluster.start("n1", founding)
     waiting = asyncio.create_task(cluster.start("n2", WAIT))
-    await cluster.until(lambda: "waiting to be added" in caplog.text)
+    await until(lambda: "waiting to be added" in caplog.text)
     with pytest.raises(BackendError, match=r"node n1 .* --join wait"):
         await cluster.backends["n1"].change_members(AddMember(cluster.addresses["n2"], voter=False))
     await cancel(waiting)
@@ -135,7 +136,7 @@ async def test_replace_member_keeps_role_of_learner(sites, caplog):
     caplog.set_level("INFO")
     await sites.end("far")
     waiting = asyncio.create_task(sites.start("far2", WAIT))
-    await sites.until(lambda: "waiting to be added" in caplog.text)
+    await until(lambda: "waiting to be added" in caplog.text)
     leader = await sites.some_leader()
     await sites.backends[leader].change_members(ReplaceMember("far", sites.addresses["far2"]))
     await waiting
@@ -148,7 +149,7 @@ async def test_emptied_founders_form_no_cluster_while_node_of_join_is_down(sites
     caplog.clear()
     starting = [asyncio.create_task(sites.start(id_)) for id_ in FIRST_SITE]
     only_far = f"waiting for {sites.addresses['far']} ("
-    await sites.until(lambda: only_far in caplog.text or any(task.done() for task in starting))
+    await until(lambda: only_far in caplog.text or any(task.done() for task in starting))
     await sites.start("far")
     for task in starting:
         with pytest.raises(StartError, match="its data was lost or replaced"):
@@ -168,7 +169,7 @@ async def test_running_site_stops_on_contact_with_its_successor(sites):
     sites.disks["far"] = VirtualDisk()
     write_new_cluster(sites.disks["far"], DIRECTORY, survivor, Random(1))
     await sites.start("far")
-    await sites.until(lambda: all(sites.fatal[id_] for id_ in FIRST_SITE))
+    await until(lambda: all(sites.fatal[id_] for id_ in FIRST_SITE))
     assert sites.fatal["far"] == []
 
 
@@ -201,7 +202,7 @@ async def test_emptied_first_site_fails_back_with_its_usual_flags(sites):
     await sites.do("far", put("during"))
     sites.disks.update({id_: VirtualDisk() for id_ in FIRST_SITE})
     await asyncio.gather(*map(sites.start, FIRST_SITE))
-    await sites.until(lambda: len(sites.running("n1").engine.consensus.voters) == 4)
+    await until(lambda: len(sites.running("n1").engine.consensus.voters) == 4)
     await sites.backends["n1"].change_members(RemoveMember("far"))
     await sites.end("far")
     sites.disks["far"] = VirtualDisk()
