@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.model.values import decode_json
-from raftq.wire.history import Attempt, Gap, RecordedSignal, RecordFields, Step
+from raftq.wire.history import Action, Attempt, Gap, RecordedSignal, RecordFields, Step
 from raftq.wire.workflows import WorkflowReport
 
 
@@ -15,13 +15,16 @@ class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[mi
     """A task or job that has ended. Times are milliseconds since the epoch, by the cluster's clock.
 
     ``truncated`` names ``value`` or ``result`` if only its start was recorded; it is then a string. ``result_omitted``
-    says why a result was not recorded. ``by`` is the client that cancelled the task, and ``reason`` says why. A
-    record has its earlier ``attempts``, and a workflow's ``steps`` and ``signals``, only if you searched by ``id``.
+    says why a result was not recorded. ``by`` is the client that cancelled the task, and ``reason`` says why.
+    ``token`` is the access token that has ended it, and ``via`` another that has carried out its cancellation. A record
+    has its earlier ``attempts``, ``actions`` such as requeues, and a workflow's ``steps`` and ``signals``, only if you
+    searched by ``id``.
     """
 
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     truncated: tuple[str, ...] = ()
     attempts: tuple[Attempt, ...] = ()
+    actions: tuple[Action, ...] = ()
     parents: tuple[str, ...] = ()
     steps: tuple[Step, ...] = ()
     signals: tuple[RecordedSignal, ...] = ()

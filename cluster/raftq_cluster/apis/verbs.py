@@ -24,11 +24,23 @@ from raftq_cluster.apis.topics import topic_verbs
 from raftq_cluster.apis.workflows.verbs import workflow_verbs
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim
+from raftq_cluster.service import audit
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.checks.names import check_group
 from raftq_cluster.service.checks.times import check_times
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.large_values import build, has_large_values, render
+
+
+async def serve(
+    service: ServiceApi, verb: Verb, document: Any, *, is_large: bool = False
+) -> Result:
+    """Execute a client's request as :func:`call` does, and log its audit line if it has one."""
+    if not audit.applies_to(verb.name, document):
+        return await call(service, verb, document, is_large=is_large)
+    with audit.Line(service, verb.name, document) as line:
+        _, line.reply = result = await call(service, verb, document, is_large=is_large)
+    return result
 
 
 async def call(service: ServiceApi, verb: Verb, document: Any, *, is_large: bool = False) -> Result:

@@ -111,6 +111,11 @@ UNDO: Final = Feature(
         "Change.reason_code=deleted",
     ),
 )
+REMEMBERS_TOKENS: Final = Feature(
+    3,
+    "The history names the token of a requeue, and of a cancellation that takes effect later.",
+    ("OptionalFields.canceller",),
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -137,4 +142,5 @@ FEATURES: Final[Sequence[Feature]] = (
     GUARDS_MESSAGES,
     RETRY_POLICY,
     UNDO,
+    REMEMBERS_TOKENS,
 )

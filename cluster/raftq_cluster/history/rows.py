@@ -1,7 +1,8 @@
 """Turn the state machine's history events into the rows of the history table. Pure.
 
-A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the
-log index followed by the number of the event, so it is the same on all nodes.
+A row is the end of an attempt or of a task; the second kind is a *record*. Or it is an *action*: what a token has done
+to a task that had failed or ended. A row's ``position`` is the log index followed by the number of the event, so it is
+the same on all nodes.
 """
 
 import re
@@ -31,7 +32,9 @@ from raftq_cluster.history.workflows import recorded_timeline
 # The outcomes of rows. The first three are the states of records.
 OUTCOMES: Final = ("finished", "failed", "cancelled", "retried", "expired", "released")
 FINISHED, FAILED, CANCELLED, RETRIED, EXPIRED, RELEASED = range(len(OUTCOMES))
+ACTION: Final = len(OUTCOMES)  # the outcome of a row that is an action
 _OUTCOME_OF_EVENT: Final = {
+    kinds.CHANGED: ACTION,
     kinds.DONE: FINISHED,
     kinds.FAILED: FAILED,
     kinds.DELETED: CANCELLED,
@@ -77,6 +80,8 @@ class Details(Struct, omit_defaults=True):
     """What few rows have. The fields are those of ``raftq.wire.history.Record``, and of its ``Attempt``."""
 
     by: str = ""
+    token: str = ""  # as in ``core.events``
+    action: str = ""
     reason: str = ""
     priority: int = 0
     headers: dict[str, str] = field(default_factory=dict)
@@ -127,6 +132,8 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         contents = _NO_CONTENTS
         if outcome <= CANCELLED:
             outcome, error, contents = _record(event, outcome, error)
+        elif outcome == ACTION:
+            worker, contents = "", _action_contents(event)
         elif not worker:
             continue  # no attempt has ended
         elif event.log or event.status:
@@ -157,6 +164,11 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
     return rows
 
 
+def _action_contents(event: HistoryEvent) -> tuple[str, str, str, str, int]:
+    details = Details(by=event.by, token=event.token, action=event.action)
+    return "", "", "", json.encode(details).decode(), 0
+
+
 def _attempt_contents(event: HistoryEvent) -> tuple[str, str, str, str, int]:
     details = Details(log=_log_of(event))
     if event.kind == kinds.RELEASED and event.by == event.before.claimant:
@@ -176,7 +188,7 @@ def _log_of(event: HistoryEvent) -> str:
 def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tuple[Any, ...]]:
     """Return a record's state and error, which the task can correct, and the columns that an attempt lacks."""
     task = event.after or event.before
-    details = Details(priority=task.priority, log=_log_of(event))
+    details = Details(token=event.token, priority=task.priority, log=_log_of(event))
     value = _value_of(task, details)
     key = ""
     if task.optional:

@@ -20,7 +20,7 @@ from raftq.wire.history import Selection
 from raftq_cluster.history.coverage import EVERYTHING, Coverage, Eviction, Span
 from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.recorder import Entry
-from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row
+from raftq_cluster.history.rows import ACTION, CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row
 from raftq_cluster.history.search import (
     COLUMNS,
     Condition,
@@ -181,7 +181,7 @@ def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:
     # The rows of one log entry are mostly equal in these fields.
     equal_rows = Counter(map(attrgetter("queue", "outcome", "started", "ended", "expires"), rows))
     for (queue, outcome, started, ended, expires), count in equal_rows.items():
-        if outcome == EXPIRED:
+        if outcome in (EXPIRED, ACTION):
             continue
         ran_ms = -1
         if started and outcome in (FINISHED, FAILED, RELEASED):

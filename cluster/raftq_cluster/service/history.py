@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType, json
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from raftq.wire.worker_names import release_of
 from raftq.wire.workflows import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
+from raftq_cluster.core.events import VIA
 from raftq_cluster.core.features import upgrade_note
 from raftq_cluster.core.handlers.guards.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
@@ -24,7 +25,7 @@ from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import SqlGenerator
 from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
-from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
+from raftq_cluster.history.rows import ACTION, OUTCOMES, RELEASED, Details, Row
 from raftq_cluster.service.checks import paths
 from raftq_cluster.service.checks.names import check_key, check_task_key
 from raftq_cluster.service.quotas.tenants import NO_TOKEN, Quotas
@@ -238,9 +239,10 @@ def _cursor_text(ended: int, position: int) -> str:
 
 
 def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
-    """Build the API's history record for a job. ``rows`` has the job's earlier attempts, and then its main row."""
+    """Build the API's history record for a job. ``rows`` has the job's actions and attempts, and its record last."""
     row = rows[-1]
     details = json.decode(row.details or "{}", type=Details)
+    token, _, via = details.token.partition(VIA)
     return wire.Record(
         cursor=_cursor_text(row.ended, row.position),
         id=row.id,
@@ -251,6 +253,8 @@ def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
         ended=row.ended,
         expires=row.expires,
         by=details.by,
+        token=token,
+        via=via,
         reason=details.reason,
         error=row.error,
         group=row.task_group,
@@ -263,6 +267,7 @@ def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
         result_omitted=details.result_omitted,
         truncated=details.truncated,
         attempts=[_attempt(attempt) for attempt in rows if attempt.worker],
+        actions=[_action(action) for action in rows if action.outcome == ACTION],
         parents=details.parents,
         is_workflow=bool(row.is_workflow),
         steps=details.steps if with_steps else [],
@@ -283,6 +288,12 @@ def _bytes_in(text: str, encoding: str) -> bytes:
 
 def _embedded(text: str) -> Raw | UnsetType:
     return Raw(text.encode()) if text else UNSET
+
+
+def _action(row: Row) -> wire.Action:
+    details = json.decode(row.details, type=Details)
+    kind = cast("wire.ActionKind", details.action)
+    return wire.Action(kind=kind, at=row.ended, by=details.by, token=details.token)
 
 
 def _attempt(row: Row) -> wire.Attempt:

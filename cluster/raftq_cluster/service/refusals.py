@@ -36,6 +36,7 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
         self.limit = limit
         self.limit_name = limit_name
         self.failed: Sequence[Failed] = ()
+        self.has_effect = False  # see ``add_effect``
         # No retry is suggested after an unknown outcome, because without an idempotency key it could do the work twice.
         retry_later = CODES[code].retryable and code != "outcome_unknown"
         self.retry_after_ms = RETRY_AFTER_MS if retry_later else None
@@ -45,6 +46,7 @@ class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an
 
         A retryable error code is changed to ``outcome_unknown``, because the request may have had an effect.
         """
+        self.has_effect = True
         self.detail += f"; {effect}: repeat the request"
         # ``store_full`` is not changed to ``outcome_unknown``. The client must see the real cause, because a retry
         # cannot succeed until there is space.

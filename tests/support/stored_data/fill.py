@@ -183,6 +183,10 @@ def run_format_3(client: raftq.Client) -> None:
     client.configure("/plain/undo", undo="7d")
     client.put("/plain/undo", 1, id="deleted", delay="1d")
     client.delete_tasks(queue="/plain/undo")
+    # A job that is cancelled while it runs stores its canceller.
+    client.put_many([raftq.Insert("/stopping/a", 1, id="stopping", kind="job")])
+    client.claim("/stopping/a", lease=LEASE)
+    client.jobs.cancel(id="stopping")
     client.subscriptions.add("/held/raftq-topics/paid", "/held/mail", in_code=True)
     client.subscriptions.delete("/held/raftq-topics/paid", "/held/mail")
     client.configure("/retried/*", attempts=5, backoff="2s")

@@ -15,8 +15,13 @@ _KIND_CHARS: Final = len("configured")
 _DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 
 
+def token_text(token: str, via: str) -> str:
+    """Format the fields ``token`` and ``via`` of an event or a record."""
+    return " ".join(filter(None, [token and f"token {token}", via and f"via {via}"]))
+
+
 def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str:
-    """Format an event as JSON, or as text with its time, kind, task, queue, client and error."""
+    """Format an event as JSON, or as text with its time, kind, task, queue, client, token and error."""
     if not for_people:
         from raftq.wire.formats import encode
 
@@ -31,6 +36,8 @@ def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str
     parts.append(" → ".join(dict.fromkeys(names)))
     if event.by:
         parts.append(f"by {place_of(event.by)}")
+    if tokens := token_text(event.token, event.via):
+        parts.append(tokens)
     if event.waited_ms:
         parts.append(f"after {format_duration(event.waited_ms)}")
     if event.due - event.at > _DELAY_MAX_MS:

@@ -207,7 +207,7 @@ class Transaction:
         if uses.streams:
             streams.write(state, operation)
         if uses.claim_resets or uses.snoozes or uses.cancellations:
-            modify_parts.apply_options(state, operation.changes)
+            modify_parts.apply_options(state, operation)
         if uses.keys:
             task_keys.release_keys(state, self.keys)
         # An insert with a key gets links too, if an earlier task with that key is still running.
@@ -287,5 +287,6 @@ def _try_delete(state: State, delete: op.Delete, operation: op.Modify) -> Modifi
         return None
     if task.version != delete.version or not task.may_be_changed_by(operation.caller):
         return None
-    lifecycle.delete(state, task, operation.claimant)
+    token = operation.header.token_name if operation.header else ""
+    lifecycle.delete(state, task, operation.claimant, token=token)
     return Modified()

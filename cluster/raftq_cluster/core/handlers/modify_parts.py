@@ -38,6 +38,7 @@ from raftq_cluster.core.field_types import (
     OptionalFields,
     OptionalTuple,
     cancelled_of,
+    canceller_of,
     expires_from_of,
     has_feature_state,
     is_started,
@@ -70,6 +71,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
+from raftq_cluster.core.rules import REMEMBERS_TOKENS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.functions import with_defaults
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
@@ -77,6 +79,7 @@ from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_fields import shared_of, work_of
 from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
 from raftq_cluster.core.transitions import (
+    attribution,
     contents,
     dependencies,
     endings,
@@ -155,9 +158,10 @@ def _failed_targets(
 
 def commit(state: State, operation: op.Modify) -> Modified:
     """Apply a modification that has passed its checks: first the deletes, then the changes, then the inserts."""
-    by = op.header_of(operation).by
+    header = op.header_of(operation)
+    by, token = header.by, header.token and header.token_name
     for delete in operation.deletes:
-        _apply_delete(state, delete, operation.claimant, by)
+        _apply_delete(state, delete, operation.claimant, by, token)
     changed = _apply_changes(state, operation) if operation.changes else ()
     inserted = []
     for insert in operation.inserts:
@@ -166,13 +170,13 @@ def commit(state: State, operation: op.Modify) -> Modified:
     return Modified(tuple(inserted), changed)
 
 
-def _apply_delete(state: State, delete: op.Delete, claimant: str, by: str) -> None:
+def _apply_delete(state: State, delete: op.Delete, claimant: str, by: str, token: str) -> None:
     task = state.tasks[delete.id]
     result = delete.options.result if delete.options else b""
     if task.id in state.logs and not by and _is_completed_with_stream(state, task, claimant):
-        end_with_stream(state, task, claimant, result)
+        end_with_stream(state, task, claimant, result, token)
     else:
-        lifecycle.delete(state, task, by or claimant, by != "", result)
+        lifecycle.delete(state, task, by or claimant, by != "", result, token)
 
 
 def _apply_changes(state: State, operation: op.Modify) -> tuple[TaskRow, ...]:
@@ -186,9 +190,9 @@ def _apply_changes(state: State, operation: op.Modify) -> tuple[TaskRow, ...]:
     return changed
 
 
-def apply_options(state: State, changes: Sequence[op.Change]) -> None:
+def apply_options(state: State, operation: op.Modify) -> None:
     """Apply the options ``reset_claims``, ``snooze`` and ``cancel``. Call this before ``commit``."""
-    for change in changes:
+    for change in operation.changes:
         task = state.tasks[change.id]
         options = change.options_or_default
         if options.reset_claims:
@@ -196,12 +200,15 @@ def apply_options(state: State, changes: Sequence[op.Change]) -> None:
         if options.snooze:
             pauses.snooze(state, task, change.ms, options)
         if options.cancel and not task.has_ended():
-            contents.set_cancelled(state, task, options.cancel, change.reason_code or "cancelled")
+            canceller = attribution.new_canceller(state, task, operation)
+            code = change.reason_code or "cancelled"
+            contents.set_cancelled(state, task, options.cancel, code, canceller)
 
 
-def commit_change(state: State, change: op.Change, claimant: str) -> None:
-    """Apply a single change that the state machine makes by itself, without checking it."""
-    commit(state, op.Modify(None, claimant, (), (change,)))
+def commit_change(state: State, change: op.Change, claimant: str, token: str = "") -> None:
+    """Apply a single change that the state machine makes by itself, without checking it. Its event names ``token``."""
+    header = op.RequestHeader(token=token) if token else None
+    commit(state, op.Modify(header, claimant, (), (change,)))
 
 
 def _is_completed_with_stream(state: State, task: Task, claimant: str) -> bool:
@@ -214,14 +221,16 @@ def _is_completed_with_stream(state: State, task: Task, claimant: str) -> bool:
     return is_holder and owned_logs.has_stream(state, task) and not task.has_ended()
 
 
-def end_with_stream(state: State, task: Task, claimant: str, result: bytes = b"") -> None:
+def end_with_stream(
+    state: State, task: Task, claimant: str, result: bytes = b"", token: str = ""
+) -> None:
     """Move a task to its done queue instead of deleting it, so that its stream stays readable. Free the task's key."""
     queue = done_queue(work_queue_of(task.queue.name))
     options = op.ChangeOptions(result=result)
     change = op.Change(
         task.id, task.version, queue, op.DELAY, STREAM_KEEP_MS, err="", options=options
     )
-    commit_change(state, change, claimant)
+    commit_change(state, change, claimant, token)
     # The change above has stored the result in the task. Do not keep it there: the result of a delete request is not
     # charged to any quota, and may be truncated.
     contents.set_fields(state, task, result=b"")
@@ -307,7 +316,7 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
     row = _row_after(state, task, change, operation)
     is_moved = row.queue != task.queue.name
     had_ended = task.has_ended()
-    _report_change(state, task, row, operation, options.job_header)
+    token = _report_change(state, task, row, operation, options)
     place = _place_after(state, task, row, change)
 
     # Remove the task from the indexes. ``take_out`` comes first, as it copies the old task for snapshots in progress.
@@ -336,7 +345,7 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
         if options.status is not None:
             owned_logs.set_status(state, task, options.status)
     elif not had_ended:
-        endings.announce_end(state, task, True, options.result)
+        endings.announce_end(state, task, True, options.result, token)
         # ``announce_end`` removes a child task's link to its parent. If that changed the fields, read the row again.
         if task.shared.optional is not row.optional:
             row = task.row()
@@ -346,15 +355,24 @@ def _apply_change(state: State, change: op.Change, operation: op.Modify) -> Task
 
 
 def _report_change(
-    state: State, task: Task, row: TaskRow, operation: op.Modify, job_header: bytes | None
-) -> None:
-    """Add a change to the effects of the log entry. Call this before ``task`` is overwritten with ``row``."""
+    state: State, task: Task, row: TaskRow, operation: op.Modify, options: op.ChangeOptions
+) -> str:
+    """Add a change to the effects of the log entry, and return its event's token. Call this before ``task`` changes."""
     event = _event(task, row, operation, state.now_ms)
+    # A failure is the task's own, even if a node reports it within a client's request, as for SQS.
+    if (operation.header or task.shared.optional) and event.kind != FAILED:
+        token = op.header_of(operation).token_name
+        if token and (action := job_history.action_of(task, row)):
+            job_history.record_action(state, action, task, event.by, token)
+        if task.is_cancelled() and not task.has_ended() and (event.to or options.cancel):
+            token = attribution.carried_out_by(task, token)
+        event = event._replace(token=token) if token else event
     state.events.append(event)
-    job_history.record_event(state, event.kind, task, event.by, row)
-    if job_header and event.kind in (CHANGED, RELEASED):
+    job_history.record_event(state, event.kind, task, event.by, row, event.token)
+    if (job_header := options.job_header) and event.kind in (CHANGED, RELEASED):
         old_header = job_header_of(task.shared.optional)
         state.header_changes.append(HeaderChange(task.id, old_header, job_header))
+    return event.token
 
 
 def _place_after(state: State, task: Task, row: TaskRow, change: op.Change) -> int:
@@ -463,6 +481,10 @@ def _row_after(state: State, task: Task, change: op.Change, operation: op.Modify
         new = new._replace(at=state.now_ms)
     if new.queue != old.queue and owes_outcome(old.optional):
         new = parents.with_failure(state, task, new)
+    if canceller_of(new.optional) and (
+        is_done_queue(new.queue) or state.rules < REMEMBERS_TOKENS.log_format
+    ):
+        new = new._replace(optional=with_fields(new.optional, canceller=""))
     if options.max_batch is not None or may_have_batch_fields(new.optional):
         new = _with_batch_fields(old, new, options.max_batch)
     return inbox.with_suspension(state, old, new, options)

@@ -17,6 +17,7 @@ from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.tables.task_logs import TaskLogs
 
 MAX_JOURNAL_BYTES: Final = 4 * 2**20  # the most journal data that one history event carries
+ENDED_ROLES: Final = ("done", "dead_letter")  # of the queues whose tasks already have a record
 _ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
 
@@ -31,6 +32,8 @@ class HistoryEvent(Frozen, frozen=True):
     - ``result``, ``log`` and ``status`` are what the modification reported (see ``ChangeOptions``).
     - ``journal`` is the beginning of the journal of a workflow that has ended. The event carries this copy because the
       same log entry may delete the journal.
+    - ``token`` is as in ``core.events``.
+    - ``action`` is set if the event ends nothing, but says what a token has done to a task that had failed or ended.
     """
 
     kind: int
@@ -43,6 +46,8 @@ class HistoryEvent(Frozen, frozen=True):
     journal: LogPage | None = None
     log: bytes = b""
     status: bytes = b""
+    token: str = ""
+    action: str = ""
 
 
 class HistoryEvents:
@@ -54,7 +59,9 @@ class HistoryEvents:
         self.events: list[HistoryEvent] = []
         self.claimed_at: dict[str, int] = {}  # by task id
 
-    def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
+    def add(
+        self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int, token: str
+    ) -> None:
         """Record an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
         Hot paths may skip this call if the queue keeps no history and ``claimed_at`` is empty. Checking only the queue
@@ -69,8 +76,10 @@ class HistoryEvents:
         if started and kind != EXPIRED:
             del self.claimed_at[task.id]
         # Skip tasks in a done or dead-letter queue: their history event was recorded when they were moved there.
-        if retention_ms and queue.role not in ("done", "dead_letter"):
-            self.events.append(HistoryEvent(kind, by, retention_ms, started, task.row(), after))
+        if retention_ms and queue.role not in ENDED_ROLES:
+            self.events.append(
+                HistoryEvent(kind, by, retention_ms, started, task.row(), after, token=token)
+            )
 
     def attach_journal(self, logs: TaskLogs) -> None:
         """Attach a workflow's journal to the last event, if that event ends the workflow and not just one attempt."""

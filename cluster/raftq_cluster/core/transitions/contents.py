@@ -41,15 +41,16 @@ def set_place(state: State, task: Task, place: int) -> None:
     count_contents(state, task)
 
 
-def set_cancelled(state: State, task: Task, reason: str, code: str) -> None:
-    """Set a task's ``cancelled`` and ``reason_code``.
+def set_cancelled(state: State, task: Task, reason: str, code: str, canceller: str = "") -> None:
+    """Set a task's ``cancelled``, ``reason_code`` and ``canceller``.
 
     This is faster than ``set_fields``, because it skips the indexes, which do not depend on these fields.
     """
     state.touched.append(task.seq)
     state.save(task)
     old = task.shared
-    task.shared = with_optional(old, with_fields(old.optional, cancelled=reason, reason_code=code))
+    optional = with_fields(old.optional, cancelled=reason, reason_code=code, canceller=canceller)
+    task.shared = with_optional(old, optional)
     state.overhead.size_bytes += shared_bytes(task.shared) - shared_bytes(old)
 
 

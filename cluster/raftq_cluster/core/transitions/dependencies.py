@@ -55,4 +55,7 @@ def cancel_dependent(state: State, dependent: Task, failure: Failure) -> None:
         return
     state.save(dependent)
     reason = f"its dependency {failure.id} {failure.how}"
-    dependent.shared.optional = with_fields(own, cancelled=reason, reason_code="dependency_failed")
+    canceller = "" if dependent.has_ended() else failure.token
+    dependent.shared.optional = with_fields(
+        own, cancelled=reason, reason_code="dependency_failed", canceller=canceller
+    )

@@ -4,6 +4,7 @@ from typing import Final
 
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, key_of, owes_outcome
 from raftq_cluster.core.log_records import OUTCOME, LogRecord
+from raftq_cluster.core.rules import REMEMBERS_TOKENS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.indexes.job_links import Failure, need_name
 from raftq_cluster.core.tables.task import Task
@@ -28,7 +29,7 @@ _HOW_IT_ENDED: Final = {
 }
 
 
-def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None:
+def announce_end(state: State, task: Task, is_done: bool, result: bytes, token: str = "") -> None:
     """Tell a task's dependents and its parent that the task has ended. Called exactly once for each end of a task.
 
     A task ends in one of two ways:
@@ -36,7 +37,8 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
     - It moves to a done queue, which keeps finished tasks. ``is_done`` is then True.
     - It is deleted from any other queue. ``is_done`` is then True only if the worker that holds the task deletes it.
 
-    The task has succeeded if ``is_done`` is True and the task is not cancelled or dead-lettered.
+    The task has succeeded if ``is_done`` is True and the task is not cancelled or dead-lettered. If it has not, the
+    dependents that are cancelled name ``token``.
     """
     has_dependents = task.id in state.links.dependents
     is_child = owes_outcome(task.shared.optional)
@@ -47,7 +49,8 @@ def announce_end(state: State, task: Task, is_done: bool, result: bytes) -> None
     if has_dependents:
         state.links.end(task.id)
         if not has_succeeded:
-            state.links.fail(failure_of(state, task))
+            token = token if state.rules >= REMEMBERS_TOKENS.log_format else ""
+            state.links.fail(failure_of(state, task)._replace(token=token))
     if is_child:
         _post_outcome(state, task, has_succeeded, result)
 

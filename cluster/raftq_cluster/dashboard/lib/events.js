@@ -54,6 +54,8 @@ const ICONS = {
 export const iconOf = ({ kind }) => ICONS[kind] ?? 'waiting'
 
 const by = (event) => event.by && event.by !== 'anonymous' && `by ${placeOf(event.by)}`
+// The access tokens of an event or a record.
+export const tokensOf = ({ token, via }) => [token && `token ${token}`, via && `via ${via}`].filter(Boolean).join(' ')
 const due = (event, now) => {
   if (event.due - event.at > MAX_DELAY_MS) return 'due when its dependencies finish'
   return event.due > event.at && `due ${formatTime(event.due, now)}`
@@ -82,6 +84,6 @@ const DETAILS = {
 
 // An event's details, separated by commas.
 export function describeEvent(event, now) {
-  const parts = (DETAILS[event.kind]?.(event, now) ?? []).filter(Boolean)
+  const parts = [...DETAILS[event.kind]?.(event, now) ?? [], tokensOf(event)].filter(Boolean)
   return parts.map((part, n) => html`${n > 0 && ', '}${part}`)
 }

@@ -11,6 +11,7 @@ import { hasEnded } from '../lib/model.js'
 import { historyPage, recordPage, taskPage } from '../lib/navigation/routes.js'
 import { repeatedStepsMessage, time } from '../lib/workflows/steps.js'
 import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '../lib/workflows/workflows.js'
+import { tokensOf } from '../lib/events.js'
 import { scheduleLink } from '../lib/schedules.js'
 import { logsSection } from '../lib/tasks/logs.js'
 import { Page } from '../lib/page.js'
@@ -65,6 +66,8 @@ const attemptsSection = (record, attempts) => attempts.length > 0 && section('At
 const relatedFacts = (record, others) => ({
   Schedule: scheduleLink(record.queue, record),
   'Results of': record.parents?.map((id) => html`<p><a class="id" href="${recordPage({ id })}">${id}</a></p>`),
+  Actions: record.actions?.map((action) => html`
+    <p>${action.kind} ${formatTime(action.at, now())}, ${tokensOf(action)}</p>`),
   'Kept until': formatTime(record.expires, now(), false),
   'Same id': others.length > 0 && others.map((other) => html`
     <p><a href="${recordPage(other)}">${other.state} ${formatTime(other.ended, now())}</a></p>`),
@@ -91,6 +94,7 @@ function summary(record) {
     `${formatElapsed(record.ended - record.created)} after it was enqueued`,
     attempts > 1 && `in ${exact(attempts)} attempts`,
     record.by && `by ${placeOf(record.by)}`,
+    tokensOf(record),
     record.reason && `reason: ${record.reason}`,
   ]
   return html`${stateMark(record)} ${time(record.ended)}, ${parts.filter(Boolean).join(', ')}.`

@@ -9,6 +9,7 @@ needs a signature in the header ``Authorization``, which no link can cause.
 """
 
 import re
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
@@ -25,6 +26,7 @@ from raftq_cluster.servers.http.admission import Client
 from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
 from raftq_cluster.servers.http.context import Route
 from raftq_cluster.servers.http.responses import Responses, retry_headers
+from raftq_cluster.service import audit
 from raftq_cluster.service.checks.names import MAX_CLAIMANT_BYTES
 from raftq_cluster.service.quotas.tenants import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
@@ -136,7 +138,8 @@ async def _handle(
         _check_not_a_link(request, client, name)
         if isinstance(document, QueueRequest) and not document.queue_url:
             document.queue_url = request.rel_url.raw_path.removesuffix("/")
-        reply = await ACTIONS[name].run(call, document)
+        with audit.Line(call.service, name, document) if name in audit.ACTIONS else nullcontext():
+            reply = await ACTIONS[name].run(call, document)
     except SqsError as error:
         return _error_response(responses, request, error, {_REQUEST_ID: request_id})
     content = (

@@ -19,7 +19,7 @@ from raftq.wire.codes import CODES
 from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verbs import VerbSpec
 from raftq_cluster.apis.kinds import CompoundVerb, OperationVerb
-from raftq_cluster.apis.verbs import VERBS, call
+from raftq_cluster.apis.verbs import VERBS, call, serve
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
@@ -42,6 +42,7 @@ from raftq_cluster.servers.http.requests import (
     unknown_parameter,
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
+from raftq_cluster.service import audit
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.decoding import decode_request
 from raftq_cluster.service.protocol.large_values import build, decode_large, render
@@ -238,8 +239,11 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
     verb = VERBS[route.name]
     quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
+    is_audited = verb.name in audit.ACTIONS
+    run = serve if is_audited else call  # saves a coroutine in each claim
     # Do not batch claims. A claim that finds no task needs no log entry, provided that it is submitted alone.
-    batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
+    is_alone = is_audited or verb.name == "claim"
+    batched_verb = verb if isinstance(verb, OperationVerb) and not is_alone else None
 
     async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
         service = client.service
@@ -268,9 +272,9 @@ def _body_handler(context: Context, route: VerbSpec) -> Handler:
             reply = batched_verb.render(index, outcome)
         elif len(body) > LARGE_BODY_BYTES and not verb.wait_ms(document):
             async with quotas.write_scheduler.hold_slot(service.tenant):
-                index, reply = await call(service, verb, document, is_large=is_large)
+                index, reply = await run(service, verb, document, is_large=is_large)
         else:
-            index, reply = await call(service, verb, document)
+            index, reply = await run(service, verb, document)
         if not quotas.unread.has_capacity(service.tenant):
             await _wait_for_capacity(context, service.tenant)
         return context.responses.document(index, reply)
@@ -327,7 +331,7 @@ def _query_handler(context: Context, route: VerbSpec) -> Handler:
         document = read_query(request.rel_url.raw_query_string, verb.request, fields, fixed)
         if route.streams and wants_stream(request):
             return await STREAMS[route.name](context, request, service, document)
-        index, reply = await call(service, verb, document)
+        index, reply = await serve(service, verb, document)
         is_stale = getattr(document, "consistency", "") == "stale"
         return await send_listing(context, request, index, reply, is_stale=is_stale)
 

@@ -9,8 +9,8 @@ import asyncio
 import logging
 import socket
 import struct
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
 from typing import Final
 
 from aiohttp import HttpVersion11, web
@@ -18,6 +18,7 @@ from aiohttp import HttpVersion11, web
 from raftq.wire.export_file import MEDIA_TYPE, error_frame
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
+from raftq_cluster.service import audit
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
 
@@ -29,7 +30,7 @@ async def backup(
     context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Stream the whole state as a file."""
-    chunks = service.export(stale="stale" in flags)
+    chunks = _audited_export(service, flags)
     try:
         # Read the first chunk before sending the headers, so that a refusal can still set the HTTP status.
         first = await anext(chunks)
@@ -58,8 +59,17 @@ async def backup(
             node = context.service
             context.metrics.record_export(node.cluster().cluster_id, node.now_ms())
     finally:
-        await chunks.aclose()  # type: ignore[attr-defined] # it is a generator
+        await chunks.aclose()
     return response
+
+
+async def _audited_export(service: ServiceApi, flags: frozenset[str]) -> AsyncGenerator[bytes]:
+    with audit.Line(service, "backup", flags) as line:
+        chunks = service.export(stale="stale" in flags)
+        async with aclosing(chunks):  # type: ignore[type-var] # it is a generator
+            async for chunk in chunks:
+                line.has_begun = True
+                yield chunk
 
 
 def _reset_on_close(request: web.BaseRequest, *, is_on: bool) -> None:
@@ -96,9 +106,10 @@ async def import_state(
     """Import the export file in the request body."""
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
-    reply = await service.import_state(
-        _read_body(context, request), is_paused="paused" in flags, replaces="replace" in flags
-    )
+    with audit.Line(service, "import_state", flags):
+        reply = await service.import_state(
+            _read_body(context, request), is_paused="paused" in flags, replaces="replace" in flags
+        )
     return context.responses.document(context.service.status().index, reply)
 
 
@@ -120,6 +131,6 @@ async def abandon_import(
     context: Context, _request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Delete the data that an unfinished import has left."""
-    del flags
-    reply = await service.abandon_import()
+    with audit.Line(service, "abandon_import", flags):
+        reply = await service.abandon_import()
     return context.responses.document(context.service.status().index, reply)

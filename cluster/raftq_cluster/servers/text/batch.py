@@ -23,6 +23,7 @@ from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.limits import REPLIES_PER_CHUNK
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
 from raftq_cluster.servers.text.replies import AckEnding, Renderer
+from raftq_cluster.service import audit
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.checks.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
@@ -101,6 +102,7 @@ class Batch:
     """
 
     __slots__ = (
+        "audit_lines",
         "auth_request",
         "ending",
         "final_response",
@@ -117,6 +119,7 @@ class Batch:
         self.ending = ending
         self.operations: list[Operation] = []
         self.reply_specs: list[ReplySpec] = []  # one per operation
+        self.audit_lines: dict[int, audit.Line] = {}  # by the ``id`` of an audited operation
         self.replies: list[bytes] = []  # immediate replies, which do not need the service
         self.waits: list[Wait] = []
         self.queries: list[Query] = []
@@ -160,7 +163,14 @@ class Batch:
             part = Batch(self.service, self.ending)
             part.operations = operations
             part.reply_specs = reply_specs
+            part.audit_lines = self.audit_lines
             yield part
+
+    def end_audit_lines(self, outcomes: Sequence[Outcome]) -> None:
+        """Log the audited operations. Rendering cannot do that, because it is skipped if the client has left."""
+        for operation, outcome in zip(self.operations, outcomes, strict=True):
+            if line := self.audit_lines.get(id(operation)):
+                line.end_with(outcome)
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:
         """Yield the replies to this batch's operations, in their order, a few at a time."""
@@ -225,11 +235,14 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
         return
     document = decode_request(rest, verb.request, batch.service.limits)
     if not isinstance(verb, OperationVerb) or not verb.is_operation(document):
-        run = partial(verbs.call, batch.service, verb, document)
+        run = partial(verbs.serve, batch.service, verb, document)
         is_long_poll = verb.wait_ms(document) > 0
         batch.queries.append(Query(rid, run, partial(replies.fail, rid), is_long_poll))
         return
-    operation = verb.build(batch.service, document)
+    is_audited = verb.name in audit.ACTIONS
+    operation = (
+        _build_audited(batch, verb, document) if is_audited else verb.build(batch.service, document)
+    )
     reply_spec: ReplySpec = (replies.called, rid, verb)
     wait_ms = verb.wait_ms(document)
     if wait_ms:  # a claim is the only operation that can wait
@@ -239,9 +252,20 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
         batch.reply_specs.append(reply_spec)
 
 
+def _build_audited(batch: Batch, verb: OperationVerb, document: Any) -> Operation:
+    line = audit.Line(batch.service, verb.name, document)
+    try:
+        operation = verb.build(batch.service, document)
+    except Refusal as refusal:
+        line.end(refusal)
+        raise
+    batch.audit_lines[id(operation)] = line
+    return operation
+
+
 async def _call_large(service: ServiceApi, verb: Verb, body: bytes) -> tuple[int, Reply]:
     document = await decode_large(service, body, verb.request)
-    return await verbs.call(service, verb, document, is_large=True)
+    return await verbs.serve(service, verb, document, is_large=True)
 
 
 def _stats(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:

@@ -27,6 +27,7 @@ RESERVE_DIVISOR: Final = 64  # 1/64 of each limit is reserved for operators
 # resources that normal clients use heavily, and ``HALF`` for resources that they use little.
 MOST: Final = (7, 8)
 HALF: Final = (1, 2)
+MAX_AUDIT_LINE_CHARS: Final = 2**20  # of all audit lines whose repeats are counted
 # The memory limit for all requests of clients without a token. The same limit applies to their responses.
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
@@ -206,6 +207,8 @@ class Quotas:
         """Journal readers by tenant, function and workflow id, shared by requests that await a signal's outcome."""
         self.read_journals = Lru[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
         """How far each stopped journal reader has read, so that the next reader of that workflow can resume there."""
+        self.audit_lines = Lru[str, tuple[float, int]](MAX_AUDIT_LINE_CHARS)
+        """For recent audit lines about settings, since when and how often they have occurred."""
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()

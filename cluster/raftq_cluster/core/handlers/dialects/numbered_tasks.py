@@ -28,20 +28,25 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:  # noqa: PLR0911
         return _NO_SUCH_TASK
     if operation.header and (refused := authorization.settle_refusal(state, operation, task)):
         return refused
+    token = operation.header.token_name if operation.header else ""
     if operation.action == dialect.ACK:
         # Refuse to ack a started workflow, because only the worker that runs the workflow may delete it. An ack does
         # not identify its sender, and comes from a client of the TaskQ protocol, which cannot run workflows.
         if task.id in state.logs and live_workflows.is_live(state, task):
             return live_workflows.protection(task)
         outcome = Settled(task.row())
-        lifecycle.delete(state, task, task.work.claimant)
+        lifecycle.delete(state, task, task.work.claimant, token=token)
         return outcome
     if operation.action == dialect.TOUCH:
         return _touch(state, task)
     if operation.action == dialect.NACK:
         # The task may have been given dependencies since it was claimed. Refuse the nack then, because a release would
         # let the task run before its dependencies have ended.
-        return _NO_SUCH_TASK if task.shared.after else Settled(_release(state, task, operation.ms))
+        return (
+            _NO_SUCH_TASK
+            if task.shared.after
+            else Settled(_release(state, task, operation.ms, token))
+        )
     return Refused("invalid", "unknown way to settle a task")
 
 
@@ -51,7 +56,7 @@ def _touch(state: State, task: Task) -> Outcome:
     return Settled(claim.extend(state, task, task.work.claimant, task.queue.lease_ms))
 
 
-def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
+def _release(state: State, task: Task, delay_ms: int, token: str) -> TaskRow:
     placement.take_out(state, task, ends_run=True)
     owned_logs.end_suspension(state, task)
     task.version += 1
@@ -62,7 +67,7 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     task.at = state.now_ms + delay_ms
     work = task.work
     state.events.append(
-        Event(RELEASED, task.queue.name, task.id, task.version, work.claimant, task.at)
+        Event(RELEASED, task.queue.name, task.id, task.version, work.claimant, task.at, token=token)
     )
     work.claimant = ""
     # A nack shows that the worker has survived the task, so reset the count of suspected crashes.

@@ -309,6 +309,7 @@ def retire(state: State, operation: op.Modify, keys: Plan) -> None:
         replacements.remember(state, old, new)
         if budget > 0 and _passes_on_dependents(state, old) and not new.has_ended():
             budget -= _pass_on_dependents(state, old, new)
+    header = op.header_of(operation)
     for old in stopped_by(keys):
         # Set a reason even if the task is deleted next, because its remaining dependents are told why it ended.
         contents.set_fields(state, old, cancelled=REPLACED, reason_code="replaced")
@@ -318,7 +319,7 @@ def retire(state: State, operation: op.Modify, keys: Plan) -> None:
         # Delete the task, and mark the resulting event as a replacement. Take the event's index first, because the
         # deletion can append a second event, for the task's parent workflow.
         event = len(state.events)
-        lifecycle.delete(state, old, op.header_of(operation).by or operation.claimant)
+        lifecycle.delete(state, old, header.by or operation.claimant, token=header.token_name)
         state.events[event] = state.events[event]._replace(error=REPLACED)
     for position, old in keys.replaced.items():
         new = state.tasks[operation.inserts[position].id]

@@ -58,7 +58,8 @@ def pause_group(state: State, operation: op.PauseGroup) -> Outcome:
             while (old := state.pauses.blocking(name, operation.group)) is not None:
                 queue_controls.remove_pause(state, old)
     # This event has no task.
-    state.events.append(Event(CONFIGURED, queue, "", 0, operation.claimant))
+    token = op.header_of(operation).token_name
+    state.events.append(Event(CONFIGURED, queue, "", 0, operation.claimant, token=token))
     return _DONE
 
 

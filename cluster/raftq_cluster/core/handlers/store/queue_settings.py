@@ -68,8 +68,10 @@ def configure(state: State, operation: op.Configure) -> Outcome:
         state.limits[pattern].read_settings(state.now_ms)
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
-    claimant = operation.claimant
-    state.events.append(Event(kind, pattern, "", 0, claimant))  # an event without a task
+    claimant, token = operation.claimant, op.header_of(operation).token_name
+    state.events.append(
+        Event(kind, pattern, "", 0, claimant, token=token)
+    )  # an event without a task
     apply_to_queues(state, pattern)
     # ``apply_to_queues`` does not update the groups' rate limits, which are stored outside the queues. So do it here.
     if (row.rate_per_group, row.burst) != (before.rate_per_group, before.burst):
@@ -142,7 +144,8 @@ def configure_group(state: State, operation: op.ConfigureGroup) -> Outcome:
         if name in state.queues:
             state.notify_waiters(state.queues[name])
     # This event has no task.
-    state.events.append(Event(CONFIGURED, operation.queue, "", 0, operation.claimant))
+    token = op.header_of(operation).token_name
+    state.events.append(Event(CONFIGURED, operation.queue, "", 0, operation.claimant, token=token))
     return _DONE
 
 

@@ -39,6 +39,7 @@ class Failure(NamedTuple):
     how: str  # how the task ended, such as "was deleted"
     key_queue: str
     key: str
+    token: str = ""  # that of the event which has ended the task
 
 
 def need_name(task: Task) -> str:
