@@ -207,8 +207,7 @@ class Quotas:
         """Journal readers by tenant, function and workflow id, shared by requests that await a signal's outcome."""
         self.read_journals = Lru[tuple[str, str, str], Any](MAX_READ_JOURNAL_BYTES)
         """How far each stopped journal reader has read, so that the next reader of that workflow can resume there."""
-        self.audit_lines = Lru[str, tuple[float, int]](MAX_AUDIT_LINE_CHARS)
-        """For recent audit lines about settings, since when and how often they have occurred."""
+        self.audit_lines = Lru[str, tuple[float, int]](MAX_AUDIT_LINE_CHARS)  # see ``audit``
         self.read_scheduler = FairScheduler()
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
