@@ -44,7 +44,7 @@ def record_event(
 
 
 def action_of(task: Task, after: TaskRow) -> str:
-    """Return the action that a change is, or "" unless the task has failed or ended. Call this before the task changes."""
+    """Return what a change does to a task that has failed or ended, or "". Call this before the task changes."""
     if task.queue.role not in ENDED_ROLES:
         return "requeued" if after.attempt < task.shared.attempt else ""
     if after.queue == task.queue.name:
