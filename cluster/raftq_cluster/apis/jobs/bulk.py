@@ -248,7 +248,7 @@ class _KeptDeletion(_Action):
         super().__init__(client, request, modify_of)
 
     async def _change(self, rows: list[TaskRow], reply: api.BulkReply) -> list[TaskRow]:
-        # Whoever deletes tasks in a full store wants space, which keeping them does not free.
+        # A deletion in a full store is meant to free space, which keeping the tasks would not.
         keeping = await keeping_in(self._client, self._request.queue or "")
         if rows and (keeping.is_full or keeping.room < len(rows)):
             raise Refusal("store_full", NO_ROOM)

@@ -2,7 +2,7 @@
 
 A task that is cancelled on request remembers ``was_due``, and keeps its position in the claim order. An *undo* is a
 change that moves such a task out of the done queue, and sets no arrival time. The task gets both back, along with its
-deadline. A requeue sets a time, and so starts the task anew.
+deadline. A requeue sets a time, and so treats the task as a new one.
 
 A task gets no ``was_due`` if its end has had effects that a move cannot reverse, or has dropped what it would need:
 
