@@ -307,6 +307,21 @@ export function producerTests(port: number): void {
     );
   });
 
+  test("renew stores progress, and modify retries by the queue's settings", async () => {
+    const queue = newQueue();
+    await client.request("PUT", "/v1/settings", { pattern: queue, attempts: 2, backoff_ms: 1, undo_ms: 60_000 });
+    await client.modify({ inserts: [{ queue }] });
+    for (const expected of [queue, `${queue}/err`]) {
+      const { tasks } = await client.claim({ queues: [queue], wait_ms: 10_000 });
+      const { renewed } = await client.renew({ tasks: [{ ...tasks[0]!, progress: { pct: 40 } }] });
+      const { id, version } = renewed[0]!;
+      assert.deepEqual((await client.job(id).status()).progress, { pct: 40 });
+      await client.modify({ completions: [{ id, version, error: "timed out", retry: true }] });
+      assert.equal((await client.job(id).status()).error, "timed out");
+      assert.equal((await client.request("GET", "/v1/tasks", { id: [id] })).tasks[0]!.queue, expected);
+    }
+  });
+
   test("schedule returns the next run, and unschedule respects the group", async () => {
     const queue = newQueue();
     const due = await client.schedule(

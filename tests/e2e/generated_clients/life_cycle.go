@@ -51,7 +51,7 @@ func main() {
 	task := must(api.Claim(ctx).ClaimRequest(raftq.ClaimRequest{Queues: []string{queue}}).Execute()).Tasks[0]
 	expect("claimed", task.Value, map[string]any{"file": "now"})
 
-	renewal := raftq.RenewRequest{Tasks: []raftq.Target{{Id: task.Id, Version: task.Version}}, LeaseMs: raftq.PtrInt64(60_000)}
+	renewal := raftq.RenewRequest{Tasks: []raftq.Renewal{{Id: task.Id, Version: task.Version}}, LeaseMs: raftq.PtrInt64(60_000)}
 	renewed := must(api.Renew(ctx).RenewRequest(renewal).Execute()).Renewed[0]
 	expect("lease extended", renewed.At > task.At, true)
 
