@@ -7,7 +7,17 @@ from msgspec.structs import replace
 from tests.support.client.workers import Held, serving
 from tests.support.waiting import until
 
-from raftq import DependencyError, Insert, Modification, PermissionDenied, Target, Worker
+from raftq import (
+    DependencyError,
+    Insert,
+    Modification,
+    Overloaded,
+    PermissionDenied,
+    Target,
+    Worker,
+)
+from raftq.transport.api import WAITS_FOR_CAPACITY
+from raftq.wire.names import MAX_LEASE_MS
 from raftq.worker.leases.blocked_loop import _read_held_tasks
 from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
@@ -88,7 +98,7 @@ async def test_write_expired_leases_loses_lease_without_permission(client, clock
     leases, lease = await held_lease(client, clock)
     queue.fail_next("modify", PermissionDenied("no"))
     await leases.writer.write_expired_leases(lease, 1)
-    assert lease.end_reason == "lost"
+    assert (lease.end_reason, lease.task.expired_leases) == ("lost", 0)
 
 
 @pytest.mark.parametrize(
@@ -235,3 +245,70 @@ async def test_fallback_thread_does_not_renew_a_later_claim(client, clock, queue
     await clock.advance(31_000)
     await queue.async_client(claimant).claim("q")
     assert await _read_held_tasks(client, known) == []
+
+
+async def test_read_again_keeps_the_version_of_a_renewal_that_has_overtaken_it(client, clock):
+    async def read_and_renew(**options):
+        tasks = await read(**options)
+        leases.table.end_fallback([lease], (await client.renew(tasks)).renewed)
+        return tasks
+
+    leases, lease = await held_lease(client, clock)
+    lease.follows_changes = True
+    read, client.tasks = client.tasks, read_and_renew
+    await leases.requests.read_again([lease])
+    assert lease.task.version == 2
+
+
+async def test_renew_ends_every_lost_lease_beside_one_that_the_fallback_thread_has(client, clock):
+    leases, taken = await held_lease(client, clock)
+    leases.table.begin_fallback(0)
+    await client.put("q")
+    lost = leases.table.hold(*await client.claim("q"))
+    await client.modify(deletes=[taken.task, lost.task])
+    await leases.renewer.renew([taken, lost])
+    assert (taken.end_reason, lost.end_reason) == (None, "lost")
+
+
+async def test_renew_of_two_leases_loses_only_the_forbidden_one(client, clock, queue):
+    leases, forbidden = await held_lease(client, clock)
+    await client.put("q")
+    kept = leases.table.hold(*await client.claim("q"))
+    for _ in range(2):
+        queue.fail_next("renew", PermissionDenied("no"))
+    await leases.renewer.renew([forbidden, kept])
+    assert (forbidden.end_reason, kept.end_reason, kept.task.version) == ("lost", None, 2)
+
+
+async def test_renew_for_an_upload_asks_for_at_most_the_longest_lease(client, clock):
+    leases, lease = await held_lease(client, clock)
+    renewing = asyncio.create_task(leases.renewer.renew([lease], MAX_LEASE_MS / 1_000))
+    await clock.advance(0)
+    assert renewing.done()
+    assert lease.task.at - lease.task.modified == MAX_LEASE_MS
+
+
+async def test_watch_notices_each_deleted_task_before_its_renewal(client, clock):
+    leases, first = await held_lease(client, clock)
+    await client.put("q")
+    second = leases.table.hold(*await client.claim("q"))
+    for lease in (first, second):
+        leases.renewer.watch(lease.task)
+    for lease in (first, second):
+        assert (lease.end_reason, lease.task.version) == (None, 1)
+        await client.modify(deletes=[lease.task])
+        await clock.advance(1_000)
+        assert lease.end_reason == "lost"
+
+
+async def test_write_to_a_full_store_does_not_hold_up_renewals_and_keeps_its_value(client, clock):
+    async def refuse(**_options):
+        assert not WAITS_FOR_CAPACITY.get()
+        raise Overloaded("no space", code="store_full")
+
+    leases, lease = await held_lease(client, clock)
+    lease.context.change_value("half done")
+    client.modify = refuse
+    await leases.writer._write([lease])
+    assert lease.is_idle()
+    assert lease.has_unwritten()
