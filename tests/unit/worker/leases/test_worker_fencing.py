@@ -62,6 +62,7 @@ async def test_end_of_an_old_run_leaves_the_lease_of_the_new_claim(client, clock
 async def test_commit_cannot_pin_a_lease_that_the_fallback_thread_renews(client, clock):
     leases, lease = await held_lease(client, clock)
     assert leases.table.begin_fallback(0) == [lease]
+    assert not lease.is_idle()
     assert not leases.table.try_pin(lease)
 
 
@@ -276,8 +277,8 @@ async def test_renew_of_two_leases_loses_only_the_forbidden_one(client, clock, q
     kept = leases.table.hold(*await client.claim("q"))
     for _ in range(2):
         queue.fail_next("renew", PermissionDenied("no"))
-    await leases.renewer.renew([forbidden, kept])
-    assert (forbidden.end_reason, kept.end_reason, kept.task.version) == ("lost", None, 2)
+    await leases.renewer.renew([forbidden, kept], extra_s=60)
+    assert (forbidden.end_reason, kept.end_reason, kept.granted_s) == ("lost", None, 90)
 
 
 async def test_renew_for_an_upload_asks_for_at_most_the_longest_lease(client, clock):
@@ -294,7 +295,6 @@ async def test_watch_notices_each_deleted_task_before_its_renewal(client, clock)
     second = leases.table.hold(*await client.claim("q"))
     for lease in (first, second):
         leases.renewer.watch(lease.task)
-    for lease in (first, second):
         assert (lease.end_reason, lease.task.version) == (None, 1)
         await client.modify(deletes=[lease.task])
         await clock.advance(1_000)
