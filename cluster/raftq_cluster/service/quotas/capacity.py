@@ -16,7 +16,7 @@ from raftq_cluster.core.operations import Operation, can_grow, starts_work
 from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
 from raftq_cluster.core.queries import KeepingRow
 from raftq_cluster.core.request_header import StoreLimit
-from raftq_cluster.core.rules import NEWEST, UNDO
+from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.store.overhead import CANCELLED_BYTES
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas.failures import with_room_for_failures
@@ -70,12 +70,11 @@ class CapacityGuard:
         advice = ", and idempotency keys have reached it" if lacks == "keys" else ""
         return store_full("max_stored_bytes", limits.max_stored_bytes, advice)
 
-    def keeping(self, load: Load, limits: Limits) -> KeepingRow:
-        """Return how many tasks can be kept as cancelled. They grow only in memory, which no storage quota counts."""
+    def with_room(self, row: KeepingRow, load: Load, limits: Limits) -> KeepingRow:
+        """Add how many tasks can be kept as cancelled. They grow only in memory, which no storage quota counts."""
         max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
         free_bytes = max_bytes + max_bytes // _KEEPING_DIVISOR - load.memory_bytes
-        return KeepingRow(
-            can_undo=load.log_format >= UNDO.log_format,
+        return row._replace(
             is_full=bool(self.lacks(load, limits)),
             room=max(0, free_bytes // CANCELLED_BYTES),
         )

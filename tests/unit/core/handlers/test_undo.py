@@ -16,7 +16,7 @@ from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, was_due_of
 from raftq_cluster.core.handlers.cancellation import DEFAULT_KEEP_MS
 from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
 from raftq_cluster.core.permissions import CHANGE, DELETE, READ
-from raftq_cluster.core.queries import Dependents
+from raftq_cluster.core.queries import Dependents, Keeping, KeepingRow
 
 DAY_MS = 86_400_000
 TOPIC = "/a/raftq-topics/t"
@@ -171,3 +171,9 @@ def test_dependents_lists_each_readable_task_once(table):
         table.insert(queue, queue[1:], options=op.InsertOptions(after=("a", "b")))
     assert table.ask(Dependents(("a", "b", "none"), 9)) == ["join", "hidden"]
     assert table.ask(Dependents(("a", "b"), 9, (("/join", READ),))) == ["join"]
+
+
+def test_keeping_gives_a_dead_letter_queue_the_setting_of_its_work_queue(table):
+    table.do(configure("/a", undo_ms=DAY_MS))
+    assert table.ask(Keeping("/a/err")) == [KeepingRow(can_undo=True, undo_ms=DAY_MS)]
+    assert table.ask(Keeping("/b")) == [KeepingRow(can_undo=True)]

@@ -39,6 +39,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.permissions import READ, allows
+from raftq_cluster.core.rules import UNDO
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.task_lists import DELETED
@@ -537,6 +538,11 @@ def _queue_settings(state: State, query: queries.QueueSettings, _: int) -> list[
     return [queue_controls.settings_of(state, query.queue)]
 
 
+def _keeping(state: State, query: queries.Keeping, _: int) -> list[queries.KeepingRow]:
+    undo_ms = state.settings.resolve(work_queue_of(query.queue)).undo_ms or 0
+    return [queries.KeepingRow(can_undo=state.rules >= UNDO.log_format, undo_ms=undo_ms)]
+
+
 def _time(state: State, _query: queries.Time, now_ms: int) -> int:
     return max(state.now_ms, now_ms)
 
@@ -577,6 +583,7 @@ HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.LargestUses: _largest_uses,
     queries.Tasks: _tasks,
     queries.Dependents: _dependents,
+    queries.Keeping: _keeping,
     queries.Logs: _logs,
     queries.Groups: group_stats.largest,
     queries.Docs: _docs,
