@@ -17,7 +17,7 @@ from raftq import Client, Insert
 
 pytestmark = pytest.mark.needs_tools
 
-QUEUE = "/farm/render"
+QUEUE = "/video/render"
 HANDLER = """
 read -r value; echo "$value" >>runs
 case $value in
