@@ -22,7 +22,9 @@ def client(queue):
 def test_command_prints_the_command_that_undoes_it(queue, client, words):
     due = client.task("a").at
     said = invoke(Opened(queue), *shlex.split(words)).err
-    command = said.partition("this can be undone: raftq ")[2]
+    command, _, caveats = said.partition("this can be undone: raftq ")[2].partition("\n")
+    assert "dependents" in caveats
+    assert ("also restores" in caveats) == ("--since" in command)
     assert invoke(Opened(queue), *shlex.split(command)).err == "1 task requeued\n"
     assert (client.task("a").queue, client.task("a").at) == ("/shop/mail", due)
 
@@ -37,11 +39,29 @@ def test_command_says_that_it_is_final(queue, words):
 
 def test_rm_says_where_dead_letters_are_kept(queue, client):
     client.dead_letter(client.task("a"), "boom")
-    said = invoke(Opened(queue), "rm", "--queue", "/shop/mail/err", "--yes").err
-    assert "kept in /shop/mail/done/gc=0" in said
+    for option in "--dry-run", "--yes":
+        said = invoke(Opened(queue), "rm", "--queue", "/shop/mail/err", option).err
+        assert "kept in /shop/mail/done/gc=0" in said
+        assert "final" not in said
+    said = invoke(Opened(queue), "requeue", "a", "--state", "cancelled").err
+    assert "without the state" in said
     ran = invoke(Opened(queue), "requeue", "/shop", "--state", "cancelled", "--since", "1h")
     assert "cannot be restored" in ran.err
     assert invoke(Opened(queue), "requeue", "a").err == "1 task requeued\n"
+
+
+@pytest.mark.parametrize("option", ["--force", "--group=acme"])
+def test_final_deletion_from_queue_says_that_kept_tasks_stay(queue, client, option):
+    client.put_many([Insert("/shop/mail", group="acme")])
+    invoke(Opened(queue), "rm", "--queue", "/shop/mail", "--yes")
+    said = invoke(Opened(queue), "rm", "--queue", "/shop/mail", option, "--yes").err
+    assert "stay in /shop/mail/done/gc=0" in said
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("options", [["--dry-run"], []])
+def test_cancel_warns_about_dependents_before_it_acts(queue, options):
+    assert "dependents" in invoke(Opened(queue), "cancel", "/shop", "--all", *options).err
 
 
 def test_rm_previews_dependents(queue, client):
