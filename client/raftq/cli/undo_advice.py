@@ -8,11 +8,14 @@ from raftq.wire.jobs import MAX_IDS, BulkReply, CancelRequest, DeleteTasksReques
 from raftq.wire.names import done_queue, work_queue_of
 
 if TYPE_CHECKING:
+    from raftq import Client
     from raftq.cli.invocation import Invocation
 
 _UNDO: Final = "--state cancelled"
 # The filters that still match a task when it is cancelled, which clears its error and its origin.
 _LASTING_FILTERS: Final = ("group", "key_prefix")
+_NO_DEPENDENTS: Final = "an undo does not restore dependents, or block them again"
+_BY_TIME: Final = f"{_NO_DEPENDENTS}. It also restores later cancellations under that path, so check its count with --dry-run"
 
 
 def outlook(count: int, undoable: int) -> str:
@@ -23,7 +26,9 @@ def outlook(count: int, undoable: int) -> str:
     return f"this can be undone{rest}"
 
 
-def preview_deletion(invocation: "Invocation", found: BulkReply) -> None:
+def preview_deletion(
+    invocation: "Invocation", request: DeleteTasksRequest, found: BulkReply
+) -> None:
     """Say what a dry run has found out about the consequences of a deletion, unless nobody is asked."""
     if not found.count or (invocation.yes and not invocation.dry_run):
         return
@@ -32,23 +37,19 @@ def preview_deletion(invocation: "Invocation", found: BulkReply) -> None:
         invocation.say(
             f"dependents that would be cancelled or unblocked, which cannot be undone: {number}"
         )
-    invocation.say(outlook(found.count, found.undoable))
+    if found.undoable or not found.kept:
+        invocation.say(outlook(found.count, found.undoable))
+    _report_kept(invocation, request, found)
 
 
 def report_deletion(
     invocation: "Invocation", request: DeleteTasksRequest, total: BulkReply
 ) -> None:
     """Say how to undo a bulk deletion, whose replies add up to ``total``."""
-    queue = request.queue or ""
-    if total.undoable:
-        invocation.say(
-            f"{outlook(total.count, total.undoable)}: {_command(queue, request, total.before)}"
-        )
-    elif total.kept:
-        kept_in = done_queue(work_queue_of(queue))
-        invocation.say(f"they are kept in {kept_in}, but raftq requeue returns them only by id")
-    elif total.count:
-        invocation.say(outlook(total.count, 0))
+    if total.undoable or not total.kept:
+        command = _command(request.queue or "", request, total.before)
+        _report(invocation, total.count, total.undoable, command, _BY_TIME)
+    _report_kept(invocation, request, total)
 
 
 def report_cancellation(
@@ -61,12 +62,37 @@ def report_cancellation(
     since: int,
 ) -> None:
     """Say how to undo the cancellation of ``count`` tasks: by their ``ids``, or else by the time of its start."""
-    if undoable and not invocation.dry_run:
-        by_id = command_line("raftq requeue", *ids, options=_UNDO)
-        command = _command(request.path, request, since) if request.path else by_id
-        invocation.say(f"{outlook(count, undoable)}: {command}")
+    if request.dry_run:
+        _report(invocation, count, undoable, "", _NO_DEPENDENTS)
+    elif request.path:
+        _report(invocation, count, undoable, _command(request.path, request, since), _BY_TIME)
+    else:
+        command = command_line("raftq requeue", *ids, options=_UNDO)
+        _report(invocation, count, undoable, command, _NO_DEPENDENTS)
+
+
+def report_ended_tasks(invocation: "Invocation", client: "Client", queue: str) -> None:
+    """Say that a final deletion from a queue does not reach its done queue, if that has tasks."""
+    kept_in = done_queue(work_queue_of(queue))
+    if kept_in != queue and client.queues(exact=kept_in):
+        invocation.say(f"ended tasks, including any that are kept for an undo, stay in {kept_in}")
+
+
+def _report(invocation: "Invocation", count: int, undoable: int, command: str, limits: str) -> None:
+    if undoable:
+        invocation.say(outlook(count, undoable) + (command and f": {command}"))
+        invocation.say(limits)
     elif count:
-        invocation.say(outlook(count, undoable))
+        invocation.say(outlook(count, 0))
+
+
+def _report_kept(invocation: "Invocation", request: DeleteTasksRequest, total: BulkReply) -> None:
+    if count := total.kept - total.undoable:
+        kept_in = done_queue(work_queue_of(request.queue or ""))
+        invocation.say(
+            f"tasks that are kept in {kept_in}, but that no undo restores: {count}."
+            " Dead letters can be requeued by their ids"
+        )
 
 
 def _command(path: str, request: CancelRequest | DeleteTasksRequest, since: int) -> str:

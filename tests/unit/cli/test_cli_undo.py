@@ -50,11 +50,13 @@ def test_rm_says_where_dead_letters_are_kept(queue, client):
     assert invoke(Opened(queue), "requeue", "a").err == "1 task requeued\n"
 
 
-@pytest.mark.parametrize("option", ["--force", "--group=acme"])
-def test_final_deletion_from_queue_says_that_kept_tasks_stay(queue, client, option):
+@pytest.mark.parametrize(
+    "words", ["/shop/mail --force", "/shop/mail --group acme", "/shop/mail/err --force"]
+)
+def test_final_deletion_from_queue_says_that_kept_tasks_stay(queue, client, words):
     client.put_many([Insert("/shop/mail", group="acme")])
     invoke(Opened(queue), "rm", "--queue", "/shop/mail", "--yes")
-    said = invoke(Opened(queue), "rm", "--queue", "/shop/mail", option, "--yes").err
+    said = invoke(Opened(queue), "rm", "--queue", *words.split(), "--yes").err
     assert "stay in /shop/mail/done/gc=0" in said
 
 
@@ -62,6 +64,12 @@ def test_final_deletion_from_queue_says_that_kept_tasks_stay(queue, client, opti
 @pytest.mark.parametrize("options", [["--dry-run"], []])
 def test_cancel_warns_about_dependents_before_it_acts(queue, options):
     assert "dependents" in invoke(Opened(queue), "cancel", "/shop", "--all", *options).err
+
+
+def test_rm_does_not_promise_to_return_blocked_tasks(queue, client):
+    client.put_many([Insert("/shop/mail", after=["b"])])
+    said = invoke(Opened(queue), "rm", "--queue", "/shop/mail", "--yes").err
+    assert "kept in /shop/mail/done/gc=0, but that no undo restores: 1." in said
 
 
 def test_rm_previews_dependents(queue, client):

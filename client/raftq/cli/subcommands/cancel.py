@@ -77,16 +77,16 @@ def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest")
     from msgspec.structs import replace
 
     from raftq.cli.job_actions import Tally
-    from raftq.cli.undo_advice import outlook
+    from raftq.cli.undo_advice import report_cancellation
     from raftq.wire.jobs import CHANGED
 
     if invocation.dry_run or invocation.yes:
         return
-    preview = Tally()
-    preview.send(invocation, client, replace(request, dry_run=True))
+    preview, dry_run = Tally(), replace(request, dry_run=True)
+    preview.send(invocation, client, dry_run)
     if count := sum(preview.outcomes[outcome] for outcome in CHANGED):
         group = f"the group {request.group!r} in " if request.group else ""
-        invocation.say(outlook(count, preview.undoable))
+        report_cancellation(invocation, dry_run, count, preview.undoable, ids=[], since=0)
         invocation.confirm(
             f"Cancel {'1 job' if count == 1 else f'{count} jobs'} of {group}{request.path}?"
         )

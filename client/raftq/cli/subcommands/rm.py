@@ -71,7 +71,7 @@ def command(
     from raftq.cli.job_actions import fields_of
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
-    from raftq.cli.undo_advice import outlook
+    from raftq.cli.undo_advice import outlook, report_ended_tasks
     from raftq.model.tasks import Delete
     from raftq.wire.jobs import DeleteTasksRequest
 
@@ -91,6 +91,8 @@ def command(
         request = DeleteTasksRequest(force=force, **fields_of(client, filters))
         if queue:
             request.queue = queue
+            if force or group:
+                report_ended_tasks(invocation, client, queue)
         else:
             request.path = args[0]
         if group:
@@ -127,11 +129,11 @@ def _purge_group(invocation: Invocation, client: "Client", request: "DeleteTasks
     action = f"deleted from {place}"
     if invocation.dry_run or not found.count:
         report_count(invocation, found.count, action)
-        preview_deletion(invocation, found)
+        preview_deletion(invocation, request, found)
         return _report_remaining(invocation, replace(found, count=0), request)
     tasks = "1 task" if found.count == 1 else f"{found.count} tasks"
     schedules = ", including any schedules there" if request.path else ""
-    preview_deletion(invocation, found)
+    preview_deletion(invocation, request, found)
     invocation.confirm(f"Delete {tasks} of the group {group!r} in {place}{schedules}?")
     run_bulk(invocation, client, replace(request, before=found.before), action)
     # Count again, because a task can have moved to a queue that the deletion had passed.
@@ -190,7 +192,7 @@ def _purge_queue(invocation: Invocation, client: "Client", request: "DeleteTasks
     if invocation.dry_run:
         report_count(invocation, count, f"deleted from {queue}")
         report_claimed(invocation, claimed)
-    preview_deletion(invocation, found)
+    preview_deletion(invocation, request, found)
     if invocation.dry_run:
         return OK
     invocation.confirm(f"Delete {count} task{'' if count == 1 else 's'} of {queue}?")

@@ -148,7 +148,8 @@ def undo(task: wire.Task, request: api.RequeueRequest) -> Plan:
             task.id, f"the job {task.id} cannot be restored: its function has not ended yet"
         )
     if not task.was_due:
-        return unchanged(task.id, "has ended in a way that cannot be undone")
+        advice = "If it was a dead letter, requeue it without the state cancelled"
+        return unchanged(task.id, f"has ended in a way that cannot be undone. {advice}")
     change = wire.Change(id=task.id, version=task.version, queue=request.to or function_of(task))
     modification = wire.ModifyRequest(claimant=request.claimant, changes=[change])
     return Plan(api.ActionResult(id=task.id, outcome="requeued"), modification)
