@@ -15,7 +15,10 @@ _UNDO: Final = "--state cancelled"
 # The filters that still match a task when it is cancelled, which clears its error and its origin.
 _LASTING_FILTERS: Final = ("group", "key_prefix")
 _NO_DEPENDENTS: Final = "an undo does not restore dependents, or block them again"
-_BY_TIME: Final = f"{_NO_DEPENDENTS}. It also restores later cancellations under that path, so check its count with --dry-run"
+_BY_TIME: Final = (
+    f"{_NO_DEPENDENTS}. This one also restores later cancellations under its path,"
+    " so check its count with --dry-run"
+)
 
 
 def outlook(count: int, undoable: int) -> str:
