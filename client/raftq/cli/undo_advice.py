@@ -74,10 +74,16 @@ def report_cancellation(
         _report(invocation, count, undoable, command, _NO_DEPENDENTS)
 
 
-def report_ended_tasks(invocation: "Invocation", client: "Client", queue: str) -> None:
+def report_ended_tasks(
+    invocation: "Invocation", client: "Client", request: DeleteTasksRequest
+) -> None:
     """Say that a final deletion from a queue does not reach its done queue, if that has tasks."""
-    kept_in = done_queue(work_queue_of(queue))
-    if kept_in != queue and client.queues(exact=kept_in):
+    kept_in = done_queue(work_queue_of(request.queue or ""))
+    if (
+        (request.force or request.group)
+        and kept_in != request.queue
+        and client.queues(exact=kept_in)
+    ):
         invocation.say(f"ended tasks, including any that are kept for an undo, stay in {kept_in}")
 
 

@@ -91,8 +91,7 @@ def command(
         request = DeleteTasksRequest(force=force, **fields_of(client, filters))
         if queue:
             request.queue = queue
-            if force or group:
-                report_ended_tasks(invocation, client, queue)
+            report_ended_tasks(invocation, client, request)
         else:
             request.path = args[0]
         if group:
