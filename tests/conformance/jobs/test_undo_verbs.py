@@ -126,6 +126,15 @@ async def test_setting_undo_needs_no_further_permission(shop, verb):
     assert await shop.client.requeue(id="a", state="cancelled") == 1
 
 
+@pytest.mark.parametrize("store", [nodes.MEMORY], indirect=True)
+async def test_modify_refuses_reason_deleted_with_own_text_or_other_fields(shop):
+    await shop.add("a")
+    for fields in ({"cancel": "paid"}, {"cancel": "on request", "priority": 1}, {"err": "no"}):
+        change = {"id": "a", "version": 0, "reason_code": "deleted", **fields}
+        with pytest.raises(Refusal, match="reserved"):
+            await ask(shop.service, "modify", changes=[change])
+
+
 async def test_requeue_of_cancelled_jobs_needs_since_and_the_upgrade(node, shop):
     with pytest.raises(InvalidRequest, match="needs since"):
         await shop.client.requeue("/shop", state="cancelled")

@@ -359,8 +359,7 @@ def _report_change(
 ) -> str:
     """Add a change to the effects of the log entry, and return its event's token. Call this before ``task`` changes."""
     event = _event(task, row, operation, state.now_ms)
-    # A failure is the task's own, even if a node reports it within a client's request, as for SQS.
-    if (operation.header or task.shared.optional) and event.kind != FAILED:
+    if operation.header or task.shared.optional:
         token = op.header_of(operation).token_name
         if token and (action := job_history.action_of(task, row)):
             job_history.record_action(state, action, task, event.by, token)

@@ -97,18 +97,20 @@ def test_dependents_name_token_after_snapshot_and_within_another_claim(
     assert tokens_of(applied) == [("b", expected), ("c", expected)]
 
 
-def test_expiry_and_failure_name_no_token() -> None:
+def test_failure_names_token_and_expiry_names_none() -> None:
     machine = machine_with(op.Insert("q", "a"))
     run(machine, CLAIM, op.Modify(None, "p", [op.Insert("q", "b", optional=(5,))]))
     failure = op.Change("a", 1, "q/err", op.DELAY, err="no")
-    assert tokens_of(run(machine, sent("worker", failure), now_ms=50)) == [("b", ""), ("a", "")]
+    assert tokens_of(run(machine, sent("go", failure), now_ms=50)) == [("b", ""), ("a", "go")]
 
 
 @pytest.mark.parametrize(
     ("part", "actions"),
     [
         (op.Change("a", 2, "q", err=""), ["requeued"]),
+        (op.Change("a", 2, "q", err="still failing"), ["requeued"]),
         (op.Change("a", 2, "other/err"), ["moved"]),
+        (op.Change("a", 2, "other/done/gc=0", err="gone"), ["moved"]),
         (op.Change("a", 2, options=CANCEL), ["cancelled"]),
         (op.Change("a", 2, value=b"1"), []),
         (op.Delete("a", 2), ["deleted"]),
