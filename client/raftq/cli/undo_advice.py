@@ -63,9 +63,15 @@ def report_cancellation(
     *,
     ids: list[str],
     since: int,
+    room: float,
 ) -> None:
     """Say how to undo the cancellation of ``count`` tasks: by their ``ids``, or else by the time of its start."""
-    if request.dry_run:
+    if undoable and room < count:  # only a dry run has a limited ``room``
+        invocation.say(
+            f"this may be final for some tasks: the store has room to keep only about {room}"
+        )
+        invocation.say(_NO_DEPENDENTS)
+    elif request.dry_run:
         _report(invocation, count, undoable, "", _NO_DEPENDENTS)
     elif request.path:
         _report(invocation, count, undoable, _command(request.path, request, since), _BY_TIME)
@@ -96,8 +102,10 @@ def _report(invocation: "Invocation", count: int, undoable: int, command: str, l
 
 
 def _report_kept(invocation: "Invocation", request: DeleteTasksRequest, total: BulkReply) -> None:
+    kept_in = done_queue(work_queue_of(request.queue or ""))
+    if total.kept:
+        invocation.say(f"tasks that are kept in {kept_in} still count towards storage limits")
     if count := total.kept - total.undoable:
-        kept_in = done_queue(work_queue_of(request.queue or ""))
         invocation.say(
             f"tasks that are kept in {kept_in}, but that no undo restores: {count}."
             " Dead letters can be requeued by their ids"

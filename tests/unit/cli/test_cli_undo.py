@@ -6,6 +6,9 @@ import pytest
 from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import Insert
+from raftq_cluster.apis.jobs import actions
+from raftq_cluster.core.queries import KeepingRow
+from raftq_cluster.service.quotas.capacity import CapacityGuard
 
 
 @pytest.fixture
@@ -81,3 +84,28 @@ def test_rm_previews_dependents(queue, client):
 @pytest.mark.usefixtures("client")
 def test_requeue_of_cancelled_jobs_in_a_path_asks_for_since(queue):
     assert "--since 1h" in invoke(Opened(queue), "requeue", "/shop", "--state", "cancelled").err
+
+
+@pytest.mark.usefixtures("client")
+def test_rm_says_that_kept_tasks_free_no_storage(queue):
+    said = invoke(Opened(queue), "rm", "--queue", "/shop/mail", "--yes").err
+    assert "kept in /shop/mail/done/gc=0 still count towards storage limits" in said
+
+
+@pytest.mark.parametrize(
+    ("undo", "room", "outlook"),
+    [
+        (0, 3, "this can be undone"),
+        (0, 2, "this may be final for some tasks: the store has room to keep only about 2"),
+        ("1d", 2, "this can be undone"),  # the setting refuses the others
+    ],
+)
+def test_cancel_previews_that_the_store_cannot_keep_all_pages(
+    queue, client, monkeypatch, undo, room, outlook
+):
+    monkeypatch.setattr(actions, "PAGE_TASKS", 2)
+    monkeypatch.setattr(CapacityGuard, "keeping", lambda *_: KeepingRow(can_undo=True, room=room))
+    client.configure("/shop/*", undo=undo)
+    client.put_many([Insert("/shop/mail"), Insert("/shop/mail")])
+    said = invoke(Opened(queue), "cancel", "/shop", "--all", "--dry-run").err
+    assert f"3 tasks would be cancelled\n{outlook}\n" in said

@@ -86,7 +86,9 @@ def _confirm(invocation: Invocation, client: "Client", request: "CancelRequest")
     preview.send(invocation, client, dry_run)
     if count := sum(preview.outcomes[outcome] for outcome in CHANGED):
         group = f"the group {request.group!r} in " if request.group else ""
-        report_cancellation(invocation, dry_run, count, preview.undoable, ids=[], since=0)
+        report_cancellation(
+            invocation, dry_run, count, preview.undoable, ids=[], since=0, room=preview.room
+        )
         invocation.confirm(
             f"Cancel {'1 job' if count == 1 else f'{count} jobs'} of {group}{request.path}?"
         )

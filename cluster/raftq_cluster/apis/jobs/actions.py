@@ -484,6 +484,13 @@ class _Cancel(_Action):
         # How many tasks of this page would take more memory as cancelled. It stays 0 without a filter.
         self._room_needed = 0
 
+    async def _by_filter(self) -> api.ActionReply:
+        reply = await super()._by_filter()
+        if self._request.dry_run:
+            rooms = [keeping.room for keeping in self._keeping.values() if not keeping.undo_ms]
+            reply.room = min(rooms, default=UNSET)
+        return reply
+
     def _passes(self) -> Sequence[States]:
         state = self._request.state
         if state in ("finished", "cancelled"):
@@ -615,10 +622,8 @@ class _Cancel(_Action):
             or plan.result.outcome != "cancelled"
         ):
             return plan
-        if task.kind == "workflow" and await self._has_journal(
-            task
-        ):  # a fork, which has steps to compensate
-            return plan
+        if task.kind == "workflow" and await self._has_journal(task):
+            return plan  # a fork, which has steps to compensate
         if keeping.undo_ms or not await self._allows(permissions.DELETE, task.queue):
             self._obstacle = self._obstacle or Refusal("store_full", NO_ROOM)
             return rules.refused(task.id, NO_ROOM)

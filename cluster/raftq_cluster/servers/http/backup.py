@@ -40,6 +40,7 @@ async def backup(
             return response
         _reset_on_close(request, is_on=True)
         await _write(context, request, response, first)
+        is_backup = "stale" not in flags  # a stale export can be of any age, and has only one shard
         try:
             async for chunk in chunks:
                 await _write(context, request, response, chunk)
@@ -49,10 +50,6 @@ async def backup(
                 raise abort_response(request) from refusal
             await _write(context, request, response, error_frame(refusal.problem()))
             is_backup = False
-        else:
-            is_backup = (
-                "stale" not in flags
-            )  # a stale export can be of any age, and has only one shard
         await response.write_eof()
         _reset_on_close(request, is_on=False)
         if is_backup:
