@@ -7,7 +7,6 @@ from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import Insert
 from raftq_cluster.apis.jobs import actions
-from raftq_cluster.core.queries import KeepingRow
 from raftq_cluster.service.quotas.capacity import CapacityGuard
 
 
@@ -104,7 +103,7 @@ def test_cancel_previews_that_the_store_cannot_keep_all_pages(
     queue, client, monkeypatch, undo, room, outlook
 ):
     monkeypatch.setattr(actions, "PAGE_TASKS", 2)
-    monkeypatch.setattr(CapacityGuard, "keeping", lambda *_: KeepingRow(can_undo=True, room=room))
+    monkeypatch.setattr(CapacityGuard, "with_room", lambda _, row, *__: row._replace(room=room))
     client.configure("/shop/*", undo=undo)
     client.put_many([Insert("/shop/mail"), Insert("/shop/mail")])
     said = invoke(Opened(queue), "cancel", "/shop", "--all", "--dry-run").err
