@@ -101,9 +101,12 @@ class Line:
             "outcome": "done",
             "request": _shown(self._request, subject),
         }
-        fields |= {
+        results = {
             name: getattr(self.reply, name) for name in _RESULTS if hasattr(self.reply, name)
         }
+        if getattr(self.reply, "next", "") and not any(results.values()):
+            return  # this page has changed nothing, and a further one follows
+        fields |= results
         if error is not None:
             has_effect = self.has_begun or getattr(error, "has_effect", False)
             is_refused = getattr(error, "status", 500) < 500 and not has_effect

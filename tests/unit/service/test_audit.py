@@ -13,7 +13,7 @@ from tests.support.in_process import http_node, text_node
 from tests.support.in_process.services import ask, other_shard, token
 from tests.support.protocols import sqs_peer
 
-from raftq.wire.jobs import DeleteTasksRequest
+from raftq.wire.jobs import CancelRequest, DeleteTasksRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.verbs import SPECS
 from raftq_cluster.apis.verbs import VERBS, serve
@@ -157,6 +157,16 @@ async def test_serve_logs_forwarded_action_once_without_values_of_filters(lines:
             await serve(token(node, "ops", "all:*"), VERBS["delete_tasks"], request)
     ((count, request),) = lines("count", "request")
     assert (count, request["path"], request["group"]) == (1, "/mail", "…")
+
+
+@pytest.mark.asyncio
+async def test_serve_logs_no_line_for_the_request_that_only_gets_a_cursor(lines: Lines) -> None:
+    async with other_shard() as node:
+        await ask(node, "modify", inserts=[{"queue": "/mail/out"}])
+        ops, request = token(node, "ops", "all:*"), CancelRequest(path="/mail", idempotency_key="a")
+        _, first = await serve(ops, VERBS["cancel"], request)
+        await serve(ops, VERBS["cancel"], CancelRequest(path="/mail", cursor=first.next))
+    assert [sum(counts.values()) for (counts,) in lines("counts")] == [1]
 
 
 @pytest.mark.parametrize(
