@@ -116,6 +116,18 @@ REMEMBERS_TOKENS: Final = Feature(
     "The history names the token of a requeue, and of a cancellation that takes effect later.",
     ("OptionalFields.canceller",),
 )
+BUDGETS: Final = Feature(
+    3,
+    "Shared limits can have budgets, and tasks a cost.",
+    (
+        "Settings.unit",
+        "Settings.budgets",
+        "OptionalFields.cost",
+        "ChangeOptions.cost",
+        "DeleteOptions.cost",
+    ),
+)
+PRIORITY_IN_LIMITS: Final = Feature(3, "A shared limit starts the highest priority first.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -143,4 +155,6 @@ FEATURES: Final[Sequence[Feature]] = (
     RETRY_POLICY,
     UNDO,
     REMEMBERS_TOKENS,
+    BUDGETS,
+    PRIORITY_IN_LIMITS,
 )

@@ -9,7 +9,7 @@ from raftq_cluster.core.field_types import batch_of, content_bytes
 from raftq_cluster.core.handlers import modify_parts
 from raftq_cluster.core.handlers.guards import authorization, schedules
 from raftq_cluster.core.handlers.jobs import unblocking
-from raftq_cluster.core.handlers.limits import batches, group_rates, shared_limits
+from raftq_cluster.core.handlers.limits import batches, costs, group_rates, shared_limits
 from raftq_cluster.core.outcomes import (
     CLAIMED,
     MISSING,
@@ -134,6 +134,8 @@ def _lease(state: State, queue: Queue, claim: op.Claim, group: Group[Task] | Non
         if queue.running() > running:
             queue.consume_token(state.now_ms)
             group_rates.consume(state, queue, task.shared.group)
+            if queue.limit is not None:
+                costs.charge_start(state, [task])
         if state.touched_limits:
             shared_limits.settle(state)
     return task

@@ -22,7 +22,7 @@ from raftq_cluster.core.handlers import cancellation, doc_modification, live_wor
 from raftq_cluster.core.handlers.dialects import dialect_parts
 from raftq_cluster.core.handlers.guards import authorization, ceilings, draining, schedules
 from raftq_cluster.core.handlers.jobs import completions, job_links, replacements, task_keys
-from raftq_cluster.core.handlers.limits import pauses, queue_limits
+from raftq_cluster.core.handlers.limits import costs, pauses, queue_limits
 from raftq_cluster.core.handlers.used_features import Uses, uses_of
 from raftq_cluster.core.handlers.workflows import inbox, parents, streams, task_logs
 from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused
@@ -172,6 +172,8 @@ class Transaction:
         duplicates = uses.keys and task_keys.duplicate_rows(self.keys)
         deleted_jobs = uses.completions and completions.deleted_rows(state, self.requested, operation)  # fmt: skip
 
+        if uses.costs:
+            costs.correct(state, self.requested)
         outcome = self._commit_tasks(self._parts_to_write())
         if uses.keys:
             task_keys.retire(state, operation, self.keys)

@@ -16,6 +16,7 @@ class Uses(Struct, gc=False):
     completions: bool = False  # a change completes a job
     cancellations: bool = False  # a change cancels a task
     snoozes: bool = False  # a change snoozes its task's group or queue
+    costs: bool = False  # a change or delete gives the real cost of an attempt
     claim_resets: bool = False  # a change resets its task's count of claims
     inboxes: bool = False  # a part depends on a workflow's inbox, or sets its status
     expected_queues: bool = False  # a part requires that its task is in a certain queue
@@ -40,6 +41,7 @@ def uses_of(operation: op.Modify) -> Uses:
     for delete in operation.deletes:
         if delete.options:
             uses.inboxes |= delete.options.seen is not None
+            uses.costs |= delete.options.cost != ""
             uses.expected_queues |= delete.options.expected_queue != ""
     for depend in operation.depends:
         uses.inboxes |= bool(op.more_of(operation).posts)
@@ -61,6 +63,8 @@ def _add_change_options(uses: Uses, options: op.ChangeOptions) -> None:
         uses.cancellations = True
     if options.snooze:
         uses.snoozes = True
+    if options.cost:
+        uses.costs = True
     if options.reset_claims:
         uses.claim_resets = True
     if options.suspend or options.status or options.seen is not None:

@@ -20,6 +20,7 @@ from operator import attrgetter
 from sys import maxsize
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from raftq_cluster.core.tables.claim_order.budgets import repaid_ms
 from raftq_cluster.core.tables.claim_order.groups import GroupedReady
 from raftq_cluster.core.tables.claim_order.pauses import PauseTable
 from raftq_cluster.core.tables.containers.prng import Prng
@@ -44,6 +45,7 @@ class Member(Protocol):
 
     def leases(self) -> int: ...
     def has_batch(self, now_ms: int) -> bool: ...
+    def next_priority(self, now_ms: int) -> int: ...
     def use_groups(self) -> GroupedReady[Any]: ...
 
 
@@ -162,10 +164,21 @@ class Limit(Generic[Q]):
         return self._buckets.empty_at_us(self.name)
 
     def tokens(self, now_ms: int) -> int:
-        return maxsize if self.rate is None else self.rate.tokens(self.empty_at_us(), now_ms)
+        tokens = maxsize if self.rate is None else self.rate.tokens(self.empty_at_us(), now_ms)
+        # With budgets, whether a second task may start depends on the cost of the first.
+        return min(tokens, int(self.repaid_ms() <= now_ms)) if self.row.budgets else tokens
+
+    def repaid_ms(self) -> int:
+        """Return the time from which the limit's budgets allow a start."""
+        return repaid_ms(self._buckets, self.name, self.row.budgets, None)
 
     def is_rate_bottleneck(self, now_ms: int) -> bool:
         return self.rate is not None and self.rate.is_bottleneck(self.empty_at_us(), now_ms)
+
+    def is_shared_by_cost(self) -> bool:
+        """Return whether groups compete for a budget. They then get equal shares of it, instead of equal starts."""
+        names = self.row.budgets
+        return names is not None and any(self._settings.get(it).rate for it in names.split())
 
     def free_slots(self) -> int:
         """Return how many more tasks ``max_running`` allows to run; can be negative if it was lowered."""
@@ -195,6 +208,7 @@ class Limit(Generic[Q]):
         if self.rate is not None:
             # During the turn of another member, the first token is that member's.
             token_ms = self.rate.wake_ms(self.empty_at_us() + is_waiting * self.rate.spacing_us)
+        token_ms = max(token_ms, self.repaid_ms())
         if is_waiting and not now_ms < token_ms < self.turn_until:
             return self.turn_until
         return token_ms
@@ -236,7 +250,7 @@ class Limit(Generic[Q]):
                 queue.held_back_at = now_ms
         self._was_closed = is_closed
 
-    def update_turn(self, prng: Prng, now_ms: int) -> None:
+    def update_turn(self, prng: Prng, now_ms: int, *, by_priority: bool) -> None:
         """End a turn that is over or that its member cannot use any more, and give the next one."""
         if self.turn is not None:
             if now_ms >= self.turn_until:
@@ -251,6 +265,9 @@ class Limit(Generic[Q]):
         ]
         if len(rivals) < 2:
             return
+        if by_priority:
+            highest = max([queue.next_priority(now_ms) for queue in rivals])
+            rivals = [queue for queue in rivals if queue.next_priority(now_ms) == highest]
         # If slots are scarcer than tokens, share the slots. Otherwise slow tasks would collect all of them.
         if self.row.max_running and self.free_slots() <= self.tokens(now_ms):
             fewest = min([queue.leases() for queue in rivals])

@@ -168,6 +168,8 @@ def _settings_needs(change: op.Configure | op.ChangeSettings, grants: Grants) ->
     # The workers of a queue that uses a limit can use up that limit, and snooze it for all its other queues.
     if change.settings.uses:
         yield ADMIN, change.settings.uses, False
+    for budget in (change.settings.budgets or "").split():
+        yield ADMIN, budget, False
 
 
 def _group_needs(change: op.PauseGroup | op.ConfigureGroup, grants: Grants) -> Iterator[Need]:

@@ -44,6 +44,7 @@ def _change_of(completion: wire.JobCompletion, path: str) -> wire.Change:
         complete=True,
         retry=completion.retry,
         log=completion.log,
+        cost=completion.cost,
     )
     if completion.error and completion.result is not UNSET:
         raise Refusal("invalid", "result and error exclude each other", field=path)
@@ -69,6 +70,7 @@ def check_completion(change: wire.Change, path: str) -> None:
     used.result = change.result
     used.log = change.log
     used.retry = change.retry
+    used.cost = change.cost
     if not change.err:
         used.job_header = change.job_header
         used.seen = change.seen

@@ -48,6 +48,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.stored_value import Stored, loaded, start_of
+from raftq_cluster.core.tables.claim_order.budgets import amounts_of
 from raftq_cluster.core.tables.indexes.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_state import state_of
@@ -124,6 +125,7 @@ def _add_optional_fields(task: wire.Task, optional: Sequence[Any], *, with_value
     task.suspended = fields.suspended or UNSET
     task.batch = fields.batch or UNSET
     task.max_batch = fields.max_batch or UNSET
+    task.cost = dict(amounts_of(fields.cost)) or UNSET
     if fields.schedule:
         task.schedule = fields.schedule.partition(" ")[2]
         task.scheduled_at = fields.scheduled_at
@@ -312,7 +314,8 @@ def queue_document(stats: QueueStats) -> Queue:
 
 def settings_document(row: SettingsRow) -> Settings:
     """Return the document for the settings of a queue pattern."""
-    return Settings(**_present_fields(row))
+    names = {"budgets": row.budgets.split()} if row.budgets else {}
+    return Settings(**_present_fields(row) | names)
 
 
 def _present_fields(row: QueueStats | SettingsRow) -> dict[str, Any]:

@@ -15,7 +15,7 @@ task, the result depends on the queue's order:
 
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES
 from raftq_cluster.core.field_types import OptionalFields, content_bytes
-from raftq_cluster.core.handlers.limits import group_rates
+from raftq_cluster.core.handlers.limits import costs, group_rates
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group
@@ -61,6 +61,7 @@ def lease_batch(
     state.events[-1] = state.events[-1]._replace(batch_size=len(members))
     queue.consume_token(state.now_ms)
     group_rates.consume(state, queue, members[0].shared.group)
+    costs.charge_start(state, members)
     return [task.row() for task in members]
 
 

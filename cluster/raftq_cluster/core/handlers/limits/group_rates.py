@@ -19,7 +19,9 @@ from collections.abc import Iterable
 from itertools import islice
 from sys import maxsize
 
+from raftq.wire.durations import HOUR_MS
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.claim_order import budgets
 from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key, rate_of
 from raftq_cluster.core.tables.queue import Queue
@@ -69,10 +71,27 @@ def _consume(state: State, key: str, rate: Rate) -> None:
 
 def reevaluate(state: State, key: str) -> None:
     """Throttle a group until its rate limit allows the next claim, or unthrottle it if a claim is allowed now."""
+    state.rate_limits.rate_changed.pop(key, None)
+    name, _, group = key.partition(" ")
+    row = state.settings.get(name)
+    if row.unit:  # a budget's group is reevaluated only when its rate has changed
+        forgive(state, name, group)
+        return
     rate = rate_of(state.settings, key)
     due_ms = 0 if rate is None else rate.wake_ms(state.rate_limits.empty_at_us(key))
-    state.rate_limits.rate_changed.pop(key, None)
+    due_ms = max(due_ms, budgets.repaid_ms(state.rate_limits, name, row.budgets, group))
     _set_throttled(state, key, due_ms if due_ms > state.now_ms else 0)
+
+
+def forgive(state: State, budget: str, group: str | None) -> None:
+    """Cancel a debt, because the rate has changed. It is stored as a time, so a higher rate would not shorten it."""
+    key, now_us = budgets.key_of(budget, group), state.now_ms * 1_000
+    if state.rate_limits.empty_at_us(key) <= now_us:
+        return
+    state.rate_limits.store_bucket(key, now_us, state.now_ms + HOUR_MS)
+    for row in state.settings.rows():
+        if budget in (row.budgets or "").split():
+            reevaluate(state, group_key(row.pattern, group or ""))
 
 
 def _set_throttled(state: State, key: str, due_ms: int) -> None:

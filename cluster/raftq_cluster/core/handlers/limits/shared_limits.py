@@ -5,7 +5,7 @@ from typing import Final
 from raftq.wire.names import prefix_of, role_of
 from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.rules import COUNTS_MEMBERS
+from raftq_cluster.core.rules import COUNTS_MEMBERS, PRIORITY_IN_LIMITS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS
@@ -13,7 +13,9 @@ from raftq_cluster.core.tables.shared_limit import MAX_MEMBERS
 # The settings that mean something for a limit.
 _OF_LIMITS: Final = (
     "pattern", "shared", "paused", "rate", "max_running", "rate_per_group", "max_running_per_group", "burst",
+    "budgets",
 )  # fmt: skip
+_OF_BUDGETS: Final = ("pattern", "shared", "unit", "rate", "rate_per_group")
 
 
 def settle(state: State) -> None:
@@ -22,7 +24,8 @@ def settle(state: State) -> None:
         limit.update_groups(state.save_queue)
         limit.update_held_back(state.now_ms)
         if state.import_progress is None:
-            limit.update_turn(state.prng, state.now_ms)
+            by_priority = state.rules >= PRIORITY_IN_LIMITS.log_format
+            limit.update_turn(state.prng, state.now_ms, by_priority=by_priority)
         for queue in limit.members:  # the end of the entry counts their claimable tasks
             state.claims_to_wake.setdefault(queue.name, 0)
     state.touched_limits.clear()
@@ -41,8 +44,12 @@ def refusal(state: State, row: SettingsRow, before: SettingsRow) -> Refused | No
     detail = ""
     if (row.shared or row.uses) and (row.pattern.endswith("*") or role_of(row.pattern) != "work"):
         detail = "shared and uses need the exact name of a limit or of a work queue"
+    elif (row.unit or row.budgets) and not row.shared:
+        detail = "unit and budgets need the setting shared"
     elif row.shared:
         detail = _why_no_limit(state, row, is_new=not before.shared)
+        if not detail and bool(row.unit) != bool(before.unit):
+            detail = _why_still_needed(state, row.pattern)
     elif before.shared:
         detail = _why_still_needed(state, row.pattern)
     if not detail and row.uses and row.uses != before.uses:
@@ -54,10 +61,12 @@ def _why_no_limit(state: State, row: SettingsRow, *, is_new: bool) -> str:
     name = row.pattern
     if is_new and (name in state.docs.functions or name in state.queues):
         return f"{name} is a queue: give the limit a name of its own"
+    for budget in (row.budgets or "").split():
+        if not state.settings.get(budget).unit or prefix_of(budget) != prefix_of(name):
+            return f"there is no budget {budget} below /{prefix_of(name)}: create it with shared and unit"
+    allowed = _OF_BUDGETS if row.unit else _OF_LIMITS
     others = [
-        field
-        for field in row._fields
-        if field not in _OF_LIMITS and getattr(row, field) is not None
+        field for field in row._fields if field not in allowed and getattr(row, field) is not None
     ]
     return (
         f"{name} is a limit, so it cannot have {others[0]}: set that for a queue" if others else ""
@@ -81,8 +90,13 @@ def _why_no_member(state: State, name: str, limit: str) -> str:
         return f"{name} cannot use itself"
     if prefix_of(limit) != prefix_of(name):
         return f"{name} can use only a limit below /{prefix_of(name)}, because shards divide queues by prefix"
-    if not state.settings.get(limit).shared:
-        return f"there is no limit {limit}: create it with the setting shared"
+    if not (row := state.settings.get(limit)).shared or row.unit:
+        of_budget = f"{limit} is a budget: name it in the setting budgets of a limit"
+        return (
+            of_budget
+            if row.unit
+            else f"there is no limit {limit}: create it with the setting shared"
+        )
     if function is not None and function.kind == WORKFLOW:
         return f"{name} is a workflow: give the limit to the jobs that it runs with flow.child"
     if len(_members_of(state, limit)) >= MAX_MEMBERS:
@@ -91,4 +105,5 @@ def _why_no_member(state: State, name: str, limit: str) -> str:
 
 
 def _members_of(state: State, limit: str) -> list[str]:
-    return [row.pattern for row in state.settings.rows() if row.uses == limit]
+    rows = state.settings.rows()
+    return [row.pattern for row in rows if limit in (row.uses, *(row.budgets or "").split())]

@@ -93,7 +93,7 @@ def _tokens(rate: Rate | None, empty_at_us: int, now_ms: int, headroom: int) -> 
 
 def _share_of(limit: Limit[Queue], now_ms: int, headroom: int) -> int:
     """Return a waiting member's share of the starts that a limit allows, rounded up. Turns are too short to count."""
-    if limit.is_paused():
+    if limit.is_paused() or limit.repaid_ms() > now_ms:
         return 0
     waiting = sum([1 for queue in limit.members if queue.eligible_count() and not queue.paused])
     starts = min(

@@ -74,8 +74,14 @@ def configure(state: State, operation: op.Configure) -> Outcome:
     )  # an event without a task
     apply_to_queues(state, pattern)
     # ``apply_to_queues`` does not update the groups' rate limits, which are stored outside the queues. So do it here.
-    if (row.rate_per_group, row.burst) != (before.rate_per_group, before.burst):
+    if (row.rate_per_group, row.burst, row.budgets) != (
+        before.rate_per_group,
+        before.burst,
+        before.budgets,
+    ):
         group_rates.mark_rate_changed(state, pattern)
+    if row.unit and row.rate != before.rate:
+        group_rates.forgive(state, pattern, None)
     return _DONE
 
 
