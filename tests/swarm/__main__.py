@@ -12,7 +12,7 @@ from tests.swarm.generator import is_about_tenants
 from tests.swarm.search import run_seed, shrink
 
 _BATCH = 250  # episodes that a process runs at a time
-_PROGRESS_EVERY = 10_000
+_PROGRESS_EVERY = 2_000
 
 
 def _failed_seeds(seeds: list[int]) -> list[tuple[int, str]]:

@@ -7,7 +7,7 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.model.values import decode_json
-from raftq.wire.history import Action, Attempt, Gap, RecordedSignal, RecordFields, Step
+from raftq.wire.history import Attempt, Gap, RecordedAction, RecordedSignal, RecordFields, Step
 from raftq.wire.workflows import WorkflowReport
 
 
@@ -24,7 +24,7 @@ class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[mi
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     truncated: tuple[str, ...] = ()
     attempts: tuple[Attempt, ...] = ()
-    actions: tuple[Action, ...] = ()
+    actions: tuple[RecordedAction, ...] = ()
     parents: tuple[str, ...] = ()
     steps: tuple[Step, ...] = ()
     signals: tuple[RecordedSignal, ...] = ()

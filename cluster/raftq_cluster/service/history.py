@@ -290,10 +290,10 @@ def _embedded(text: str) -> Raw | UnsetType:
     return Raw(text.encode()) if text else UNSET
 
 
-def _action(row: Row) -> wire.Action:
+def _action(row: Row) -> wire.RecordedAction:
     details = json.decode(row.details, type=Details)
     kind = cast("wire.ActionKind", details.action)
-    return wire.Action(kind=kind, at=row.ended, by=details.by, token=details.token)
+    return wire.RecordedAction(kind=kind, at=row.ended, by=details.by, token=details.token)
 
 
 def _attempt(row: Row) -> wire.Attempt:

@@ -341,7 +341,7 @@ async def test_bad_request_gets_stable_code_and_affects_no_other_client(
     assert ("limit" in problem) == bool(bad.limit_name)
     assert len(problem["detail"]) < 400
     assert (before.status, after.status) == (200, 200)
-    assert caplog.records == []
+    assert [record for record in caplog.records if record.msg != "audit"] == []
 
 
 @pytest.mark.parametrize("bad", [*METHODS, *QUERIES, *DOCUMENTS, *FIELDS], ids=lambda bad: bad.name)

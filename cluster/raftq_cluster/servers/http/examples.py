@@ -8,6 +8,15 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Json: TypeAlias = dict[str, Any]
 
 _NOW_MS: Final = 1_800_000_000_000
+_BULK_REPLY: Final = {
+    "count": 120,
+    "workflows": 0,
+    "claimed": 0,
+    "before": _NOW_MS,
+    "kept": 0,
+    "undoable": 0,
+    "dependents": [],
+}
 _SUBSCRIPTION: Final = {"topic": "/shop/raftq-topics/paid", "queue": "/mail/receipt"}
 _SUBSCRIBED: Final = {"in_code": True, "set_by": "mail", "since": _NOW_MS}
 _SCHEDULE_NAME: Final[dict[str, Any]] = {"queue": "/shop/report", "key": "acme"}
@@ -364,6 +373,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             "results": [{"id": _ID, "outcome": "cancelled"}],
             "counts": {"cancelled": 1},
             "needs_fork": 0,
+            "undoable": 0,
             "claimed": 0,
         },
     ),
@@ -373,6 +383,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             "results": [{"id": _ID, "outcome": "requeued"}],
             "counts": {"requeued": 1},
             "needs_fork": 0,
+            "undoable": 0,
             "claimed": 0,
             "before": _NOW_MS,
         },
@@ -423,11 +434,11 @@ EXAMPLES: Final[dict[str, Example]] = {
     "subscriptions": Example({"path": "/shop"}, {"subscriptions": [_SUBSCRIPTION | _SUBSCRIBED]}),
     "delete_tasks": Example(
         {"queue": "/mail/out/err", "err": "no such mailbox"},
-        {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},
+        _BULK_REPLY,
     ),
     "move_tasks": Example(
         {"queue": "/mail/out", "to": "/mail/send"},
-        {"count": 120, "workflows": 0, "claimed": 0, "before": _NOW_MS},
+        _BULK_REPLY,
     ),
     "rerun": Example(
         {"id": _ID}, {"id": "5c1d0e7a9b3f42d8a6e0", "queue": "/shop/order", "duplicate": False}

@@ -162,7 +162,8 @@ async def test_status_marks_node_lost_after_missed_reports(three, monkeypatch):
     ended, other = [node_id for node_id in three.backends if node_id != three.leader()]
     running = three.running(other)
     clock = ManualClock()
-    monkeypatch.setattr(running.statuses, "_started_s", -1e9)  # this node has run for long
+    # This node has known the member for long.
+    monkeypatch.setitem(running.statuses._expected_since_s, ended, -1e9)
     monkeypatch.setattr(running.statuses, "_monotonic", clock.monotonic)
     three.running(ended).statuses.tick()
 

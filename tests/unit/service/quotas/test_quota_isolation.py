@@ -246,7 +246,7 @@ TESTED_ELSEWHERE: Final = {
 }
 # Each tenant or workflow has its own. The senders in ``journal_watches`` count as ``watches``.
 NOT_SHARED: Final = {"journal_watches", "long_journals", "max_unread_bytes"}
-NOT_SHARED.add("read_journals")  # an eviction costs only time
+NOT_SHARED |= {"read_journals", "audit_lines"}  # an eviction costs only time, or a repeated line
 GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
 
 
