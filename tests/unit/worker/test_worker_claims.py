@@ -1,4 +1,6 @@
-"""When the retry of a claim of unknown outcome continues, and when it ends."""
+"""What a worker's claim asks for, and when the retry of a claim of unknown outcome continues or ends."""
+
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -47,3 +49,23 @@ async def test_claim_reports_refused_token_and_keeps_key(claims, queue, has_seve
     with pytest.raises(raftq.PermissionDenied):
         await claims.claim(["a", "b"], 1)
     assert [task.queue for task in await claims.claim(["a", "b"], 1)] == ["a"]
+
+
+async def test_claim_takes_a_whole_batch_only_from_a_batch_queue_that_it_asks_for(client):
+    client.claim = AsyncMock(return_value=[])
+    claims = Claims(client, lease_s=7, wait_s=20, batch_queues=["a", "c"])
+    await claims.claim(["a", "b"], 3)
+    client.claim.assert_awaited_once_with(
+        "a", "b", lease=7, wait=20, limit=3, batch_queues=["a"], idempotency_key=""
+    )
+
+
+async def test_retry_and_claim_of_ready_queues_wait_briefly_so_that_they_can_be_withdrawn(client):
+    client.claim = AsyncMock(side_effect=[raftq.OutcomeUnknown(idempotency_key="lost"), []])
+    claims = Claims(client, lease_s=30, wait_s=20)
+    with pytest.raises(raftq.OutcomeUnknown):
+        await claims.claim(["a", "b"], 1, ready=["b"])
+    await claims.claim(["a", "b"], 1)
+    for call in client.claim.await_args_list:
+        assert call.args == ("b",)
+        assert 0 < call.kwargs["wait"] < 1

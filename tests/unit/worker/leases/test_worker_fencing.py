@@ -11,6 +11,7 @@ from raftq import (
     DependencyError,
     Insert,
     Modification,
+    OutcomeUnknown,
     Overloaded,
     PermissionDenied,
     Target,
@@ -312,3 +313,37 @@ async def test_write_to_a_full_store_does_not_hold_up_renewals_and_keeps_its_val
     await leases.writer._write([lease])
     assert lease.is_idle()
     assert lease.has_unwritten()
+
+
+async def test_status_and_value_are_each_written_once(client, clock):
+    leases, lease = await held_lease(client, clock)
+    lease.context.change_value("half done")
+    await leases.writer._write([lease])
+    lease.follows_changes = True
+    await client.modify(changes=[lease.task.change(value="edited")])
+    await leases.requests.read_again([lease])
+    lease.channel.change_status({"err": "step failed"})
+    await leases.writer._write([lease])
+    assert not lease.has_unwritten()
+    assert [(task.value, task.err) for task in await client.tasks("q")] == [
+        ("edited", "step failed")
+    ]
+
+
+@pytest.mark.parametrize("field", ["value", "expired_leases"])
+async def test_write_whose_response_is_lost_keeps_the_lease(client, clock, field):
+    async def lose_the_response(**options):
+        del client.modify
+        await client.modify(**options | {"idempotency_key": "lost"})
+        raise OutcomeUnknown(idempotency_key="lost")
+
+    leases, lease = await held_lease(client, clock)
+    client.modify = lose_the_response
+    lease.context.change_value(1)
+    writer = leases.writer
+    writing = asyncio.create_task(
+        writer._write([lease]) if field == "value" else writer.write_expired_leases(lease, 1)
+    )
+    await clock.advance(1_000)
+    assert writing.result() is None
+    assert (lease.end_reason, lease.task.version, getattr(lease.task, field)) == (None, 2, 1)

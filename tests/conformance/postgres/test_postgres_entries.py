@@ -1,0 +1,147 @@
+"""What a node puts into an entry, and how it applies one. These tests need no database server."""
+
+from collections import deque
+from random import Random
+from unittest.mock import AsyncMock, Mock
+from uuid import uuid4
+
+import pytest
+from tests.support.postgres.backends import postgres_backend
+from tests.support.state_machine.task_table import START_MS, claim, modify
+
+from raftq_cluster.backends.postgres.backend import PostgresBackend
+from raftq_cluster.backends.postgres.batches import Batch, next_batch, pack_proposals
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.log_connection import (
+    FORMAT,
+    NEW_EPOCH,
+    OPERATIONS,
+    OUTAGE,
+    START,
+    TASKS,
+    NotInLogError,
+    Row,
+    UnusableLogError,
+)
+from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED, decode_row
+from raftq_cluster.backends.sinks import discard_outcomes
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.rules import NEWEST
+
+pytestmark = pytest.mark.asyncio
+INSERT = modify(inserts=[op.Insert("/a", "t")])
+
+
+def unconnected_node() -> PostgresBackend:
+    """Return a backend that is never started, and so opens no connection."""
+    return postgres_backend(Database("postgresql://127.0.0.1/unused"), seed=1)
+
+
+def marker(index: int, kind: int = OUTAGE) -> Row:
+    return Row(index, uuid4(), START_MS, 1, kind, NEWEST, b"")
+
+
+def row_of(batch: Batch, index: int = 1) -> Row:
+    return marker(index, OPERATIONS)._replace(id=batch.id, entry=batch.entry)
+
+
+async def test_author_and_reader_of_an_entry_apply_it_with_the_same_seed():
+    author, reader = unconnected_node(), unconnected_node()
+    author._batch = Batch(pack_proposals([INSERT], 0, discard_outcomes), 42)
+    row = row_of(author._batch)
+    for node in (author, reader):
+        node._apply = Mock()
+        node._apply_row(row)
+        assert node._apply.call_args.args[:3] == (1, START_MS, 42)
+
+
+@pytest.mark.parametrize("kind", [TASKS, NEW_EPOCH, FORMAT, OUTAGE])
+async def test_entry_without_a_seed_uses_its_index(kind):
+    seed, segments = decode_row(marker(7, kind))
+    operations = [operation for segment in segments for operation in segment]
+    assert (seed, operations) == (7, [op.SkipSerials(SERIALS_SKIPPED)] * (kind == NEW_EPOCH))
+
+
+async def test_gap_causes_one_reload_and_is_fatal_only_if_it_stays():
+    node = unconnected_node()
+    for missing in (1, 2):
+        with pytest.raises(NotInLogError):
+            node._apply_row(marker(missing + 1))
+        with pytest.raises(UnusableLogError, match=f"entry {missing} is missing"):
+            node._apply_row(marker(missing + 1))
+        node._apply_row(marker(missing))
+        assert node.applied() == missing
+
+
+async def test_entry_of_a_newer_format_is_not_applied():
+    node = unconnected_node()
+    with pytest.raises(UnusableLogError, match="install a newer raftq"):
+        node._apply_row(marker(1)._replace(format=NEWEST + 1))
+    assert node.applied() == 0
+
+
+async def test_only_a_new_epoch_rescans_the_inbox():
+    node = unconnected_node()
+    node._inbox.restart = Mock()
+    node._apply_row(marker(1))
+    node._inbox.restart.assert_not_called()
+    node._apply_row(marker(2, NEW_EPOCH))
+    node._inbox.restart.assert_called_once_with()
+
+
+async def test_read_after_an_append_must_begin_with_the_entries_of_its_reply():
+    log, rows = unconnected_node()._connection, [marker(1), marker(2), marker(3)]
+    log.read = AsyncMock(return_value=rows)
+    assert await log._read_again(START, rows[:2]) == rows
+    log.read.assert_awaited_once_with(START, None)
+    for reply in ([rows[0], marker(2)], [*rows, marker(4)]):
+        with pytest.raises(ConnectionError, match="the log has changed"):
+            await log._read_again(START, reply)
+
+
+async def test_waiting_claim_is_logged_after_the_insert_and_gets_its_task():
+    author, reader, on_handoff = unconnected_node(), unconnected_node(), Mock()
+    author.on_handoff(on_handoff)
+    author.wait(5, claim("/a"))
+    waiting = deque(pack_proposals([INSERT], 0, discard_outcomes))
+    author._batch = next_batch(waiting, Random(1), author._take_waiting_claims)
+    row = row_of(author._batch)
+    author._apply_row(row)
+    reader._apply_row(row)
+    index, number, _, claimed = on_handoff.call_args.args
+    assert (index, number, [task.id for task in claimed.tasks]) == (1, 5, ["t"])
+    assert author._machine.applied_hash == reader._machine.applied_hash
+
+
+@pytest.mark.parametrize(("waited_s", "is_late"), [(0, False), (100, False), (600, True)])
+async def test_claim_is_withheld_if_its_lease_may_have_ended_since_it_was_sent(waited_s, is_late):
+    node, sink = unconnected_node(), Mock()
+    (proposal,) = pack_proposals([INSERT, claim("/a", lease_ms=600_000)], 0, sink)
+    node._batch = Batch([proposal._replace(submitted_s=proposal.submitted_s - waited_s)], 0)
+    node._apply_row(row_of(node._batch))
+    _, (_, outcome) = sink.call_args.args
+    assert (getattr(outcome, "code", "") == "outcome_unknown") == is_late
+
+
+async def test_only_overdue_writes_fail_and_only_a_sent_one_is_unknown():
+    node, sinks = unconnected_node(), [Mock(), Mock(), Mock()]
+    sent, old, new = [pack_proposals([INSERT], 0, sink)[0] for sink in sinks]
+    node._batch = Batch([sent._replace(submitted_s=1)], 0)
+    node._batch.sent_after = 0
+    node._waiting += [old._replace(submitted_s=2), new._replace(submitted_s=4)]
+    node._fail_overdue(0)
+    assert not any(sink.called for sink in sinks)
+    node._fail_overdue(3)
+    answers = [call.args for sink in sinks for call in sink.call_args_list]
+    assert [(index, outcome.code) for index, (outcome,) in answers] == [
+        (0, "outcome_unknown"),
+        (0, "unavailable"),
+    ]
+
+
+async def test_node_that_is_not_running_refuses_each_operation():
+    node, sink = unconnected_node(), Mock()
+    node.submit([INSERT, op.Tick()], sink)
+    index, outcomes = sink.call_args.args
+    assert (index, [outcome.code for outcome in outcomes]) == (0, ["unavailable"] * 2)
+    assert not node._waiting
