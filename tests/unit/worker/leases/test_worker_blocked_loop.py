@@ -15,6 +15,7 @@ from tests.support.waiting import until
 from raftq import App, AsyncClient, Insert, Task, Unavailable, Worker
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.leases import blocked_loop
+from raftq.worker.leases.alarm import Alarm
 from raftq.worker.leases.leases import LeaseKeeper
 from raftq.worker.stats import WorkerStats
 
@@ -136,9 +137,10 @@ async def test_fallback_renewer_wakes_commit_that_waits_for_it(
     if error:
         queue.fail_next("renew", error)
     clock.jump(LEASE_MS * 3 // 4)
-    # The first time, the event loop has just renewed the lease itself. The thread must go on.
-    begin = Mock(wraps=leases.table.begin_fallback, side_effect=chain([[]], repeat(DEFAULT)))
-    monkeypatch.setattr(leases.table, "begin_fallback", begin)
+    # At first no lease is overdue, and then the event loop has just renewed it itself. The thread must go on.
+    for name in ("overdue", "begin_fallback"):
+        method = Mock(wraps=getattr(leases.table, name), side_effect=chain([[]], repeat(DEFAULT)))
+        monkeypatch.setattr(leases.table, name, method)
     monkeypatch.setattr(blocked_loop, "CHECKS_PER_LEASE", 60_000)
     fallback = blocked_loop.FallbackRenewer(leases.table, 60, open_client)
     assert has_begun.wait(WAIT_TIMEOUT_S)  # blocks the event loop
@@ -160,6 +162,18 @@ async def test_fallback_renewer_renews_version_and_value_that_loop_has_not_read(
     fallback.stop()
     (task,) = await fallback._renew([lease])
     assert (task.version, task.value, task.at - task.modified) == (3, "written", 60_000)
+
+
+@pytest.mark.asyncio
+@pytest.mark.real_time
+async def test_other_thread_leaves_the_setting_of_an_alarm_to_the_event_loop(clock):
+    alarm = Alarm(clock)
+    thread = threading.Thread(target=alarm.set_from_any_thread)
+    thread.start()
+    thread.join()
+    assert not alarm.is_set()
+    await asyncio.sleep(0)
+    assert alarm.is_set()
 
 
 async def held_lease(client: AsyncClient, clock: ManualClock):

@@ -1,6 +1,7 @@
 """A lease follows only its own claim, and what its handler sets is written."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,9 +16,11 @@ from raftq import (
     Overloaded,
     PermissionDenied,
     Target,
+    Unavailable,
     Worker,
 )
-from raftq.transport.api import WAITS_FOR_CAPACITY
+from raftq.transport.api import UPLOAD_MODE, WAITS_FOR_CAPACITY, UploadNeeded
+from raftq.transport.uploads import upload_timeout_s
 from raftq.wire.names import MAX_LEASE_MS
 from raftq.worker.leases.blocked_loop import _read_held_tasks
 from raftq.worker.leases.leases import LeaseKeeper
@@ -338,6 +341,8 @@ async def test_write_whose_response_is_lost_keeps_the_lease(client, clock, field
         raise OutcomeUnknown(idempotency_key="lost")
 
     leases, lease = await held_lease(client, clock)
+    due_at = lease.due_at(1 / 2)
+    await clock.advance(10_000)
     client.modify = lose_the_response
     lease.context.change_value(1)
     writer = leases.writer
@@ -347,3 +352,91 @@ async def test_write_whose_response_is_lost_keeps_the_lease(client, clock, field
     await clock.advance(1_000)
     assert writing.result() is None
     assert (lease.end_reason, lease.task.version, getattr(lease.task, field)) == (None, 2, 1)
+    assert lease.due_at(1 / 2) == pytest.approx(due_at)
+
+
+async def test_large_value_is_sent_only_after_its_lease_is_extended(client, clock):
+    async def upload(**options):
+        if UPLOAD_MODE.get() == "raise":
+            raise UploadNeeded(2**24)
+        sent.append((UPLOAD_MODE.get(), lease.expires_at - clock.monotonic()))
+        return await modify(**options)
+
+    leases, lease = await held_lease(client, clock)
+    sent, modify, client.modify = [], client.modify, upload
+    lease.context.change_value("large")
+    await leases.writer._write([lease])
+    assert sent == [("wait", pytest.approx(30 + upload_timeout_s(2**24), abs=0.01))]
+    assert lease.task.value == "large"
+    assert lease.due_at(1 / 2) == pytest.approx(clock.monotonic() + 15)
+
+
+async def test_each_half_of_a_forbidden_renewal_keeps_the_time_for_an_upload(client, clock, queue):
+    leases, first = await held_lease(client, clock)
+    await client.put("q")
+    second = leases.table.hold(*await client.claim("q"))
+    queue.fail_next("renew", PermissionDenied("no"))
+    await leases.renewer.renew([first, second], extra_s=60)
+    assert (first.granted_s, second.granted_s) == (90, 90)
+
+
+async def test_lease_ends_no_later_than_the_cluster_has_said(client, clock):
+    await client.put("q")
+    table = LeaseKeeper(client, 30, clock, WorkerStats()).table
+    began_s = clock.monotonic()
+    (task,) = await client.claim("q", lease=0.5)
+    await clock.advance(100)
+    lease = table.hold(task, began_s)
+    assert lease.expires_at == began_s + 0.5
+    table.record([(lease, task)], clock.monotonic(), is_renewal=True)  # a replayed response
+    assert lease.expires_at == began_s + 0.5
+
+
+async def test_renewal_keeps_the_time_of_the_claim(client, clock):
+    leases, lease = await held_lease(client, clock)
+    claimed_at = lease.task.modified
+    await clock.advance(1_000)
+    await leases.renewer.renew([lease])
+    assert lease.task.claimed_at == claimed_at
+
+
+async def test_read_again_without_permission_loses_the_lease(client, clock, queue):
+    leases, lease = await held_lease(client, clock)
+    lease.follows_changes = True
+    queue.fail_next("tasks", PermissionDenied("no"))
+    await leases.requests.read_again([lease])
+    assert lease.end_reason == "lost"
+
+
+async def test_watch_outlasts_an_error_and_renews_no_unchanged_task(client, clock, queue):
+    leases, lease = await held_lease(client, clock)
+    queue.fail_next("tasks", Unavailable("no leader"))
+    leases.renewer.watch(lease.task)
+    await clock.advance(2_000)
+    assert (lease.end_reason, lease.task.version) == (None, 1)
+    await client.modify(deletes=[lease.task])
+    await clock.advance(1_000)
+    assert lease.end_reason == "lost"
+
+
+async def test_handler_is_told_of_a_cancellation_once(client, clock):
+    _, lease = await held_lease(client, clock)
+    lease.on_cancelled = Mock()
+    lease.task = replace(lease.task, cancelled=True)
+    lease.check_cancelled()
+    lease.check_cancelled()
+    lease.on_cancelled.assert_called_once_with()
+
+
+async def test_newest_task_drops_a_value_that_cannot_be_encoded(client, clock):
+    _, lease = await held_lease(client, clock)
+    lease.context.change_value(object())
+    assert lease.newest_task() is lease.task
+    assert not lease.has_unwritten()
+
+
+async def test_fallback_thread_does_not_renew_a_released_task(client, other, clock):
+    _, lease = await held_lease(client, clock)
+    await clock.advance(31_000)
+    await other.modify(changes=[lease.task.change(queue="done")])
+    assert await _read_held_tasks(client, {lease.task.id: lease.task}) == []
