@@ -3,24 +3,23 @@
 from collections import deque
 from random import Random
 from unittest.mock import AsyncMock, Mock
-from uuid import uuid4
 
 import pytest
-from tests.support.postgres.backends import postgres_backend
+from tests.support.postgres.unconnected import marker, row_of, unconnected_node
 from tests.support.state_machine.task_table import START_MS, claim, modify
 
-from raftq_cluster.backends.postgres.backend import PostgresBackend
+from raftq_cluster.backends.postgres import backend, batches
 from raftq_cluster.backends.postgres.batches import Batch, next_batch, pack_proposals
-from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.hash_check import Applied
 from raftq_cluster.backends.postgres.log_connection import (
     FORMAT,
+    MAX_ROWS,
     NEW_EPOCH,
-    OPERATIONS,
     OUTAGE,
     START,
     TASKS,
+    VALUES,
     NotInLogError,
-    Row,
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED, decode_row
@@ -30,19 +29,6 @@ from raftq_cluster.core.rules import NEWEST
 
 pytestmark = pytest.mark.asyncio
 INSERT = modify(inserts=[op.Insert("/a", "t")])
-
-
-def unconnected_node() -> PostgresBackend:
-    """Return a backend that is never started, and so opens no connection."""
-    return postgres_backend(Database("postgresql://127.0.0.1/unused"), seed=1)
-
-
-def marker(index: int, kind: int = OUTAGE) -> Row:
-    return Row(index, uuid4(), START_MS, 1, kind, NEWEST, b"")
-
-
-def row_of(batch: Batch, index: int = 1) -> Row:
-    return marker(index, OPERATIONS)._replace(id=batch.id, entry=batch.entry)
 
 
 async def test_author_and_reader_of_an_entry_apply_it_with_the_same_seed():
@@ -123,25 +109,52 @@ async def test_claim_is_withheld_if_its_lease_may_have_ended_since_it_was_sent(w
     assert (getattr(outcome, "code", "") == "outcome_unknown") == is_late
 
 
-async def test_only_overdue_writes_fail_and_only_a_sent_one_is_unknown():
-    node, sinks = unconnected_node(), [Mock(), Mock(), Mock()]
-    sent, old, new = [pack_proposals([INSERT], 0, sink)[0] for sink in sinks]
-    node._batch = Batch([sent._replace(submitted_s=1)], 0)
-    node._batch.sent_after = 0
-    node._waiting += [old._replace(submitted_s=2), new._replace(submitted_s=4)]
-    node._fail_overdue(0)
-    assert not any(sink.called for sink in sinks)
-    node._fail_overdue(3)
-    answers = [call.args for sink in sinks for call in sink.call_args_list]
-    assert [(index, outcome.code) for index, (outcome,) in answers] == [
-        (0, "outcome_unknown"),
-        (0, "unavailable"),
-    ]
-
-
-async def test_node_that_is_not_running_refuses_each_operation():
+async def test_entry_of_another_node_is_not_taken_for_the_own_batch():
     node, sink = unconnected_node(), Mock()
-    node.submit([INSERT, op.Tick()], sink)
-    index, outcomes = sink.call_args.args
-    assert (index, [outcome.code for outcome in outcomes]) == (0, ["unavailable"] * 2)
-    assert not node._waiting
+    node._batch = own = Batch(pack_proposals([INSERT], 0, sink), 0)
+    row = row_of(Batch(pack_proposals([op.Tick()], 0, discard_outcomes), 0))
+    node._apply_row(row)
+    sink.assert_not_called()
+    assert (node._batch, node._position, node.find_task("t")) == (own, (1, row.id), None)
+    assert node._peers.hashes.own[-1] == Applied(1, row.id, hex(node._machine.applied_hash))
+
+
+async def test_outcomes_pass_the_loader_of_large_values():
+    node, sink = unconnected_node(), Mock()
+    node._loader = Mock()
+    node._batch = Batch(pack_proposals([INSERT], 0, sink), 0)
+    node._apply_row(row_of(node._batch))
+    node._loader.call_sink.assert_called_once()
+    sink.assert_not_called()
+
+
+async def test_table_of_values_is_in_use_from_the_first_entry_that_fills_it():
+    node = unconnected_node()
+    node._apply_row = Mock()
+    for kind, is_used in ((OUTAGE, False), (VALUES, True), (OUTAGE, True)):
+        await node._apply_rows([marker(1, kind)])
+        assert node._values.is_used == is_used
+
+
+async def test_clock_follows_later_entries_and_goes_back_only_for_an_own_one(monkeypatch):
+    monkeypatch.setattr(backend, "_monotonic_ms", lambda: 5_000)
+    node = unconnected_node()
+    node._batch = Batch(pack_proposals([INSERT], 0, discard_outcomes), 0)
+    node._apply_row(row_of(node._batch))
+    assert node._clock() == START_MS
+    for index, after_ms in ((2, 9), (3, 1)):
+        node._apply_row(marker(index)._replace(at_ms=START_MS + after_ms))
+        assert node._clock() == START_MS + 9
+    node._apply_row = Mock()
+    node._connection.newest_ms = AsyncMock(return_value=START_MS + 60)
+    monkeypatch.setattr(backend, "YIELD_AFTER_S", -1)
+    await node._apply_rows([marker(4)] * MAX_ROWS)
+    assert node._clock() == START_MS + 60
+
+
+@pytest.mark.parametrize("limit", ["MAX_OPERATIONS", "MAX_BYTES"])
+async def test_batch_ends_at_a_limit_and_leaves_the_rest_waiting(monkeypatch, limit):
+    waiting = deque(pack_proposals([INSERT], 0, discard_outcomes) * 4)
+    monkeypatch.setattr(batches, limit, 3 * (len(waiting[0].data) if limit == "MAX_BYTES" else 1))
+    batch = next_batch(waiting, Random(1), unconnected_node()._take_waiting_claims)
+    assert (len(batch.proposals), len(waiting)) == (3, 1)
