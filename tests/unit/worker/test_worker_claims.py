@@ -1,5 +1,6 @@
 """What a worker's claim asks for, and when the retry of a claim of unknown outcome continues or ends."""
 
+import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
@@ -69,3 +70,11 @@ async def test_retry_and_claim_of_ready_queues_wait_briefly_so_that_they_can_be_
     for call in client.claim.await_args_list:
         assert call.args == ("b",)
         assert 0 < call.kwargs["wait"] < 1
+
+
+async def test_claim_without_queues_only_waits(client, clock):
+    claiming = asyncio.create_task(Claims(client, lease_s=30, wait_s=2).claim([], 1))
+    await clock.advance(1_000)
+    assert not claiming.done()
+    await clock.advance(1_000)
+    assert claiming.result() == []

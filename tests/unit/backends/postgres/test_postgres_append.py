@@ -65,3 +65,9 @@ async def test_open_connects_only_without_an_open_connection():
     connection.is_closed = True
     assert await log.open()
     connection.close.assert_called_once_with()
+
+
+async def test_empty_log_has_no_later_time():
+    log = LogConnection(Mock(), NEWEST)
+    log._fetch = AsyncMock(return_value=[])
+    assert await log.newest_ms() == 0

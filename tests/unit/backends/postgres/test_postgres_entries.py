@@ -8,13 +8,14 @@ import pytest
 from tests.support.postgres.unconnected import marker, row_of, unconnected_node
 from tests.support.state_machine.task_table import START_MS, claim, modify
 
-from raftq_cluster.backends.postgres import backend, batches
+from raftq_cluster.backends.postgres import backend, batches, log_rows
 from raftq_cluster.backends.postgres.batches import Batch, next_batch, pack_proposals
 from raftq_cluster.backends.postgres.hash_check import Applied
 from raftq_cluster.backends.postgres.log_connection import (
     FORMAT,
     MAX_ROWS,
     NEW_EPOCH,
+    OPERATIONS,
     OUTAGE,
     START,
     TASKS,
@@ -158,3 +159,17 @@ async def test_batch_ends_at_a_limit_and_leaves_the_rest_waiting(monkeypatch, li
     monkeypatch.setattr(batches, limit, 3 * (len(waiting[0].data) if limit == "MAX_BYTES" else 1))
     batch = next_batch(waiting, Random(1), unconnected_node()._take_waiting_claims)
     assert (len(batch.proposals), len(waiting)) == (3, 1)
+
+
+async def test_only_an_outage_or_a_failover_extends_the_leases():
+    for kind in (OPERATIONS, TASKS, NEW_EPOCH, FORMAT, OUTAGE):
+        machine = Mock()
+        log_rows.prepare_machine(machine, marker(1, kind))
+        assert machine.grace.interrupt.called == (kind in {NEW_EPOCH, OUTAGE})
+
+
+async def test_entry_of_values_replaces_them_by_references(monkeypatch):
+    machine, replace = Mock(), Mock()
+    monkeypatch.setattr(log_rows, "replace_by_references", replace)
+    log_rows.prepare_machine(machine, marker(1, VALUES)._replace(entry=b"ids"))
+    replace.assert_called_once_with(machine, b"ids")

@@ -171,3 +171,9 @@ async def test_node_that_is_not_running_refuses_each_operation():
     index, outcomes = sink.call_args.args
     assert (index, [outcome.code for outcome in outcomes]) == (0, ["unavailable"] * 2)
     assert not node._waiting
+
+
+async def test_operation_that_cannot_be_encoded_is_answered_with_the_applied_index(node):
+    sink = Mock()
+    node.submit([modify(inserts=[op.Insert("/a", object())])], sink)
+    assert sink.call_args.args[0] == 0

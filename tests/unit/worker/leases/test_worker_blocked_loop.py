@@ -160,6 +160,7 @@ async def test_fallback_renewer_renews_version_and_value_that_loop_has_not_read(
     await client.modify(changes=[lease.task.change(value="written")])
     fallback = blocked_loop.FallbackRenewer(leases.table, 60, lambda: queue.async_client("me"))
     fallback.stop()
+    fallback.stop()  # does nothing
     (task,) = await fallback._renew([lease])
     assert (task.version, task.value, task.at - task.modified) == (3, "written", 60_000)
 

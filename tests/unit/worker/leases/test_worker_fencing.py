@@ -414,9 +414,15 @@ async def test_watch_outlasts_an_error_and_renews_no_unchanged_task(client, cloc
     leases.renewer.watch(lease.task)
     await clock.advance(2_000)
     assert (lease.end_reason, lease.task.version) == (None, 1)
-    await client.modify(deletes=[lease.task])
+    await client.renew([lease.task])
     await clock.advance(1_000)
     assert lease.end_reason == "lost"
+
+
+async def test_ended_request_is_forgotten(client, clock):
+    leases, lease = await held_lease(client, clock)
+    await leases.requests.start([lease], leases.renewer.renew([lease]))
+    assert not leases.requests._running
 
 
 async def test_handler_is_told_of_a_cancellation_once(client, clock):
