@@ -177,3 +177,11 @@ async def test_operation_that_cannot_be_encoded_is_answered_with_the_applied_ind
     sink = Mock()
     node.submit([modify(inserts=[op.Insert("/a", object())])], sink)
     assert sink.call_args.args[0] == 0
+
+
+async def test_forced_append_has_no_caller_and_can_time_out(node):
+    batch = node._force_append(None)
+    assert node._needs_entry(batch)
+    assert not node._has_callers()
+    node._fail_overdue(float("inf"))
+    assert batch.has_failed
