@@ -185,3 +185,12 @@ async def test_forced_append_has_no_caller_and_can_time_out(node):
     assert not node._has_callers()
     node._fail_overdue(float("inf"))
     assert batch.has_failed
+
+
+async def test_outage_fails_waiting_writes_at_once_and_is_announced(node):
+    sink, listener = Mock(), Mock()
+    node.on_outage(listener)
+    node.submit([INSERT], sink)
+    node._on_outage("no response")
+    assert sink.call_args.args[1][0].code == "unavailable"
+    listener.assert_called_once_with("no response")
