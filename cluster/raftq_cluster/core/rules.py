@@ -127,6 +127,7 @@ BUDGETS: Final = Feature(
         "DeleteOptions.cost",
     ),
 )
+LONG_RATES: Final = Feature(3, "A rate can have up to 12 digits.", ("long rate",))
 PRIORITY_IN_LIMITS: Final = Feature(3, "A shared limit starts the highest priority first.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
@@ -156,5 +157,6 @@ FEATURES: Final[Sequence[Feature]] = (
     UNDO,
     REMEMBERS_TOKENS,
     BUDGETS,
+    LONG_RATES,
     PRIORITY_IN_LIMITS,
 )

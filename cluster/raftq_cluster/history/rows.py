@@ -25,6 +25,7 @@ from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, job_header_
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import UnloadedValueError, loaded
+from raftq_cluster.core.tables.claim_order.budgets import amounts_of
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.history.workflows import recorded_timeline
@@ -97,6 +98,7 @@ class Details(Struct, omit_defaults=True):
     schedule: str | None = None
     scheduled_at: int | None = None
     job_header: str = ""  # as JSON
+    cost: dict[str, int] = field(default_factory=dict)
     log: str = ""
 
 
@@ -195,6 +197,7 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
         fields = OptionalFields(*task.optional)
         key, details.headers = fields.key, _headers(fields.headers, details)
         details.parent = fields.parent
+        details.cost = amounts_of(fields.cost)
         if fields.schedule:
             details.schedule = fields.schedule.partition(" ")[2]
             details.scheduled_at = fields.scheduled_at

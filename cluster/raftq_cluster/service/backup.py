@@ -35,11 +35,12 @@ from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.features import fields_refusal
 from raftq_cluster.core.field_types import OptionalFields, headers_of
 from raftq_cluster.core.operations import Settings
-from raftq_cluster.core.outcomes import Pause, TaskRow
+from raftq_cluster.core.outcomes import Pause, Plan, TaskRow
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.claim_order import budgets
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import deletions
 from raftq_cluster.service.checks import names
@@ -356,6 +357,8 @@ def _check_format(record: Sequence[Any], log_format: int) -> None:
     refused = None
     if record[0] == snapshot.SETTING:
         refused = fields_refusal(Settings, SettingsRow(*record[1:]), log_format)
+    elif record[0] == snapshot.PLAN:
+        refused = fields_refusal(Settings, Settings(rate=Plan(*record[1:]).rate), log_format)
     elif record[0] in (snapshot.READY, snapshot.WAITING) and log_format < NEWEST:
         refused = fields_refusal(OptionalFields, TaskRow(*record[2]).optional, log_format)
     if refused is not None:
@@ -393,8 +396,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_counters(next_serial)
     elif kind == snapshot.TOKEN_BUCKET:
         _, name, *_ = record
-        # A rate limit's token bucket is named "QUEUE" or "QUEUE GROUP".
-        queue, _, group = name.partition(" ")
+        # A rate limit's token bucket is named "QUEUE" or "QUEUE GROUP". That of a budget has a suffix.
+        queue, _, group = name.removesuffix(budgets.SUFFIX).partition(" ")
         _check_group(queue, group)
     elif kind in (snapshot.PAUSE, snapshot.PLAN):
         _check_pause_or_plan(record)

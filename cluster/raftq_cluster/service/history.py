@@ -259,6 +259,7 @@ def _record(rows: Sequence[Row], *, with_steps: bool) -> wire.Record:
         error=row.error,
         group=row.task_group,
         priority=details.priority,
+        cost=details.cost or None,
         headers=details.headers,
         value=UNSET if details.encoding else _embedded(row.value),
         value_b64=_bytes_in(row.value, details.encoding) if details.encoding else UNSET,

@@ -208,7 +208,7 @@ def test_job_decorator_rejects_class() -> None:
         ({"attempts": "5"}, "attempts= must be an integer, 0 for no limit, not '5'"),
         ({"keep": True}, "True is not a duration"),
         ({"timeout": datetime(2030, 1, 1, tzinfo=UTC)}, r"datetime\(.* is not a duration"),
-        ({"rate": 10}, "a rate is a number from 1 to 999999, and /s"),
+        ({"rate": 10}, "a rate is a number of up to 12 digits, and /s"),
         ({"schedule": {"minute": 0}}, "{'minute': 0} is not a valid schedule"),
     ],
 )

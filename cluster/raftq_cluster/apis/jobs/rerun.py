@@ -173,6 +173,7 @@ def _like(source: wire.Task | Record, queue: str) -> wire.Insert:
         group=source.group or "",
         priority=source.priority,
         headers=source.headers or {},
+        cost=source.cost or UNSET,
     )
 
 

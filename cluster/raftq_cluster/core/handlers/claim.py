@@ -134,8 +134,8 @@ def _lease(state: State, queue: Queue, claim: op.Claim, group: Group[Task] | Non
         if queue.running() > running:
             queue.consume_token(state.now_ms)
             group_rates.consume(state, queue, task.shared.group)
-            if queue.limit is not None:
-                costs.charge_start(state, [task])
+            if queue.limit is not None and queue.limit.budgets:
+                costs.charge(state, queue.limit, task)
         if state.touched_limits:
             shared_limits.settle(state)
     return task

@@ -172,8 +172,8 @@ class Transaction:
         duplicates = uses.keys and task_keys.duplicate_rows(self.keys)
         deleted_jobs = uses.completions and completions.deleted_rows(state, self.requested, operation)  # fmt: skip
 
-        if uses.costs:
-            costs.correct(state, self.requested)
+        if uses.costs or uses.snoozes:
+            costs.correct(state, operation)
         outcome = self._commit_tasks(self._parts_to_write())
         if uses.keys:
             task_keys.retire(state, operation, self.keys)

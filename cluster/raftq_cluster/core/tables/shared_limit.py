@@ -9,7 +9,8 @@ throttled, full or paused.
 
 **Turns.** A worker claims again in the entry that ends its task, so it could keep a slot forever, and starve the other
 members. Therefore, whenever a task may start and several members have one, a random member gets the *turn*, and the
-others leave that start to it. A fixed rotation could resonate with a group's rate.
+others leave that start to it. A fixed rotation could resonate with a group's rate. Only the members whose next task has
+the highest priority take part.
 
 The state machine cannot know which members have an idle worker. So a member that claims late or never is *absent* for a
 while: it gets no turn, and waits for none.
@@ -20,7 +21,7 @@ from operator import attrgetter
 from sys import maxsize
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from raftq_cluster.core.tables.claim_order.budgets import repaid_ms
+from raftq_cluster.core.tables.claim_order.budgets import key_of
 from raftq_cluster.core.tables.claim_order.groups import GroupedReady
 from raftq_cluster.core.tables.claim_order.pauses import PauseTable
 from raftq_cluster.core.tables.containers.prng import Prng
@@ -84,6 +85,7 @@ class Limit(Generic[Q]):
         self._buckets = buckets
         self._pauses = pauses
         self._touched = touched
+        self._debt_key = key_of(name, None)
         self.row = SettingsRow()
         self.members: list[Q] = []  # sorted by name
         self.running = 0  # the leases of all members; a batch counts as one
@@ -105,13 +107,16 @@ class Limit(Generic[Q]):
             self._stale[group] = None
 
     def read_settings(self, now_ms: int) -> None:
-        """Apply the limit's current settings."""
+        """Apply the current settings of the limit and of its budgets."""
         if self.row.paused:
             self.note_resume(now_ms)
         # Only an edited export can name a limit that does not exist.
         is_shared = self._settings.get(self.name).shared
         self.row = self._settings.resolve(self.name) if is_shared else SettingsRow()
         self.rate = self.row.queue_rate()
+        self.budgets = [row for row in map(self._settings.get, self.row.budget_names) if row.unit]
+        # Whether groups compete for a budget. They then get equal shares of it, instead of equal starts.
+        self.is_shared_by_cost = any(budget.rate for budget in self.budgets)
         busy = {group for queue in self.members for group in queue.use_groups().busy_names()}
         self.touch(*sorted(busy))
 
@@ -165,20 +170,17 @@ class Limit(Generic[Q]):
 
     def tokens(self, now_ms: int) -> int:
         tokens = maxsize if self.rate is None else self.rate.tokens(self.empty_at_us(), now_ms)
-        # With budgets, whether a second task may start depends on the cost of the first.
-        return min(tokens, int(self.repaid_ms() <= now_ms)) if self.row.budgets else tokens
+        if not self.budgets:
+            return tokens
+        # Whether a second task may start depends on the cost of the first.
+        return min(tokens, 1 if self._buckets.empty_at_us(self._debt_key) <= now_ms * 1_000 else 0)
 
     def repaid_ms(self) -> int:
         """Return the time from which the limit's budgets allow a start."""
-        return repaid_ms(self._buckets, self.name, self.row.budgets, None)
+        return (self._buckets.empty_at_us(self._debt_key) + 999) // 1_000 if self.budgets else 0
 
     def is_rate_bottleneck(self, now_ms: int) -> bool:
         return self.rate is not None and self.rate.is_bottleneck(self.empty_at_us(), now_ms)
-
-    def is_shared_by_cost(self) -> bool:
-        """Return whether groups compete for a budget. They then get equal shares of it, instead of equal starts."""
-        names = self.row.budgets
-        return names is not None and any(self._settings.get(it).rate for it in names.split())
 
     def free_slots(self) -> int:
         """Return how many more tasks ``max_running`` allows to run; can be negative if it was lowered."""
@@ -208,7 +210,8 @@ class Limit(Generic[Q]):
         if self.rate is not None:
             # During the turn of another member, the first token is that member's.
             token_ms = self.rate.wake_ms(self.empty_at_us() + is_waiting * self.rate.spacing_us)
-        token_ms = max(token_ms, self.repaid_ms())
+        if self.budgets:
+            token_ms = max(token_ms, self.repaid_ms())
         if is_waiting and not now_ms < token_ms < self.turn_until:
             return self.turn_until
         return token_ms
@@ -266,8 +269,9 @@ class Limit(Generic[Q]):
         if len(rivals) < 2:
             return
         if by_priority:
-            highest = max([queue.next_priority(now_ms) for queue in rivals])
-            rivals = [queue for queue in rivals if queue.next_priority(now_ms) == highest]
+            priorities = {queue: queue.next_priority(now_ms) for queue in rivals}
+            highest = max(priorities.values())
+            rivals = [queue for queue in rivals if priorities[queue] == highest]
         # If slots are scarcer than tokens, share the slots. Otherwise slow tasks would collect all of them.
         if self.row.max_running and self.free_slots() <= self.tokens(now_ms):
             fewest = min([queue.leases() for queue in rivals])

@@ -14,9 +14,13 @@ def settings_of(state: State, name: str) -> SettingsRow:
     If a job or workflow function has been declared for the queue, the default claim order is by priority.
     """
     row = state.settings.resolve(name)
-    if row.shared:  # tasks that are inserted under the name of a limit use that limit
+    if (
+        row.shared
+    ):  # tasks that are inserted under the name of a limit use that limit; a budget is no limit
         own = state.settings.inherited(name, SettingsRow(paused=row.paused))
-        return SettingsRow(uses=name, paused=own.paused, max_tasks=own.max_tasks)
+        return SettingsRow(
+            uses=None if row.unit else name, paused=own.paused, max_tasks=own.max_tasks
+        )
     return row._replace(order=row.order or PRIORITY) if name in state.docs.functions else row
 
 

@@ -122,6 +122,10 @@ def _modify_may_need(modify: op.Modify, _grants: Grants) -> int:
     # A change may move its task (``DELETE`` and ``INSERT``), or make it wait for another task (``READ``).
     if modify.changes:
         needed |= CHANGE | DELETE | INSERT | READ
+    # Only a holder may correct what its claim has charged to budgets.
+    refunds = [change for change in modify.changes if change.options_or_default.snoozes_limit]
+    if refunds or op.ids_with_cost(modify):
+        needed |= CLAIM
     # Deleting a workflow's child may report an outcome to that workflow, so a delete may also need ``CHANGE``.
     if modify.deletes:
         needed |= DELETE | CHANGE

@@ -125,7 +125,7 @@ def _add_optional_fields(task: wire.Task, optional: Sequence[Any], *, with_value
     task.suspended = fields.suspended or UNSET
     task.batch = fields.batch or UNSET
     task.max_batch = fields.max_batch or UNSET
-    task.cost = dict(amounts_of(fields.cost)) or UNSET
+    task.cost = amounts_of(fields.cost) or UNSET
     if fields.schedule:
         task.schedule = fields.schedule.partition(" ")[2]
         task.scheduled_at = fields.scheduled_at

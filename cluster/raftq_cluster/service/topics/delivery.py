@@ -22,6 +22,7 @@ from raftq.wire.subscriptions import MAX_SUBSCRIBERS, NO_SUBSCRIBER
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import (
     OptionalTuple,
+    cost_of,
     expires_ms_of,
     headers_of,
     job_header_of,
@@ -120,6 +121,7 @@ class Message:
         row = self.row
         expires_ms = self._expires_at and self._expires_at - self._subscribers.now_ms
         optional = fields_of_copy(row.queue, headers_of(row.optional), self._header, expires_ms)
+        optional = with_fields(optional, cost=cost_of(row.optional))
         copies = [
             op.Insert(
                 queue,
@@ -179,7 +181,7 @@ def fields_of_copy(
 ) -> OptionalTuple:
     """Return the optional fields of a copy of a message with these headers.
 
-    A copy also has the message's value, encoding, priority and group. Its kind and ``keep`` are those that the
+    A copy also has the message's value, encoding, priority, group and cost. Its kind and ``keep`` are those that the
     subscriber has declared.
     """
     if RESERVED_HEADER_PREFIX.encode() in headers:

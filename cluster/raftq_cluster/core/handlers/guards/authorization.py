@@ -207,6 +207,8 @@ def required_permissions(
         for delete in modify.deletes
         if delete.options and delete.options.result
     ]
+    # A claimant is only a name. Without this, a token that cannot hold a task could charge budgets in a holder's name.
+    others += [(id_, MAY_CLAIM) for id_ in op.ids_with_cost(modify)]
     others += [(depend.id, READ) for depend in modify.depends]
     others += [(append.id, MAY_CHANGE) for append in more.appends]
     others += [(trim.id, MAY_CHANGE) for trim in more.trims]

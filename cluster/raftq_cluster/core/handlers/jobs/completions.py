@@ -70,7 +70,11 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         has_follow_ups = bool(operation.inserts or operation.more)
         version = _NO_VERSION if has_follow_ups else change.version
         return op.Change(
-            change.id, version, None, op.DELAY, options=op.ChangeOptions(log=asked.log)
+            change.id,
+            version,
+            None,
+            op.DELAY,
+            options=op.ChangeOptions(log=asked.log, cost=asked.cost),
         )
     if (
         change.err
@@ -87,7 +91,7 @@ def _part_for(state: State, operation: op.Modify, change: op.Change) -> op.Chang
         or not operation.is_from(task.last_claimant())
     ):
         return as_move(change, row, keep_ms)
-    options = op.DeleteOptions(result=asked.result, seen=asked.seen, log=asked.log)
+    options = op.DeleteOptions(result=asked.result, seen=asked.seen, log=asked.log, cost=asked.cost)
     return op.Delete(change.id, change.version, options)
 
 
@@ -109,10 +113,14 @@ def as_move(change: op.Change, row: TaskRow, keep_ms: int) -> op.Change:
             op.DELAY,
             attempt=attempt,
             err=change.err,
-            options=op.ChangeOptions(result=asked.result, log=asked.log),
+            options=op.ChangeOptions(result=asked.result, log=asked.log, cost=asked.cost),
         )
     options = op.ChangeOptions(
-        result=asked.result, seen=asked.seen, job_header=asked.job_header, log=asked.log
+        result=asked.result,
+        seen=asked.seen,
+        job_header=asked.job_header,
+        log=asked.log,
+        cost=asked.cost,
     )
     queue = done_queue(_home_of(row))
     return op.Change(change.id, change.version, queue, op.DELAY, keep_ms, err="", options=options)

@@ -36,6 +36,7 @@ def next_attempt(state: State, task: Task, completion: op.Change) -> op.Change |
     # A task in a dead-letter queue has nowhere else to go. Without a delay, its worker would claim it again at once.
     if failures >= attempts and task.queue.role != "dead_letter":
         return None
+    asked = completion.options_or_default
     return op.Change(
         completion.id,
         completion.version,
@@ -44,7 +45,7 @@ def next_attempt(state: State, task: Task, completion: op.Change) -> op.Change |
         ms=_delay_ms(task.id, failures, backoff_ms),
         attempt=failures,
         err=completion.err,
-        options=op.ChangeOptions(log=completion.options_or_default.log),
+        options=op.ChangeOptions(log=asked.log, cost=asked.cost),
     )
 
 

@@ -61,7 +61,9 @@ def lease_batch(
     state.events[-1] = state.events[-1]._replace(batch_size=len(members))
     queue.consume_token(state.now_ms)
     group_rates.consume(state, queue, members[0].shared.group)
-    costs.charge_start(state, members)
+    if queue.limit is not None and queue.limit.budgets:
+        for task in members:
+            costs.charge(state, queue.limit, task)
     return [task.row() for task in members]
 
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from itertools import islice
 from sys import maxsize
 
-from raftq.wire.durations import HOUR_MS
+from raftq_cluster.core.handlers.limits import debts
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order import budgets
 from raftq_cluster.core.tables.claim_order.rates import Rate
@@ -70,28 +70,15 @@ def _consume(state: State, key: str, rate: Rate) -> None:
 
 
 def reevaluate(state: State, key: str) -> None:
-    """Throttle a group until its rate limit allows the next claim, or unthrottle it if a claim is allowed now."""
-    state.rate_limits.rate_changed.pop(key, None)
-    name, _, group = key.partition(" ")
-    row = state.settings.get(name)
-    if row.unit:  # a budget's group is reevaluated only when its rate has changed
-        forgive(state, name, group)
-        return
+    """Throttle a group until its rate and its debt allow the next claim, or unthrottle it if they do so now."""
     rate = rate_of(state.settings, key)
     due_ms = 0 if rate is None else rate.wake_ms(state.rate_limits.empty_at_us(key))
-    due_ms = max(due_ms, budgets.repaid_ms(state.rate_limits, name, row.budgets, group))
+    if state.settings.limits_by_budget:
+        name, _, group = key.partition(" ")
+        names = state.settings.get(name).budgets
+        due_ms = max(due_ms, budgets.repaid_ms(state.rate_limits, name, names, group))
+    state.rate_limits.rate_changed.pop(key, None)
     _set_throttled(state, key, due_ms if due_ms > state.now_ms else 0)
-
-
-def forgive(state: State, budget: str, group: str | None) -> None:
-    """Cancel a debt, because the rate has changed. It is stored as a time, so a higher rate would not shorten it."""
-    key, now_us = budgets.key_of(budget, group), state.now_ms * 1_000
-    if state.rate_limits.empty_at_us(key) <= now_us:
-        return
-    state.rate_limits.store_bucket(key, now_us, state.now_ms + HOUR_MS)
-    for row in state.settings.rows():
-        if budget in (row.budgets or "").split():
-            reevaluate(state, group_key(row.pattern, group or ""))
 
 
 def _set_throttled(state: State, key: str, due_ms: int) -> None:
@@ -132,7 +119,10 @@ def _reevaluate_all(state: State, keys: list[str]) -> Iterable[str]:
     """Reevaluate groups, and return the names of their queues, each name once."""
     queue_names: dict[str, None] = {}  # not a set, whose order differs between nodes
     for key in keys:
-        reevaluate(state, key)
+        if key.endswith(budgets.SUFFIX):
+            debts.cancel_marked(state, key)
+        else:
+            reevaluate(state, key)
         queue_name, _, _ = key.partition(" ")
         queue_names[queue_name] = None
     return queue_names

@@ -44,6 +44,8 @@ def pause_group(state: State, operation: op.PauseGroup) -> Outcome:
     if operation.is_paused:
         if not operation.is_path and is_app(state, queue):
             return Refused("invalid", f"{queue} is an app: give it as path, not as queue")
+        if state.settings.get(queue).unit:
+            return Refused("invalid", f"{queue} is a budget: pause the group in its limits")
         until = state.now_ms + operation.ms if operation.ms else 0
         names = selected(operation, _work_queues(state, queue) if operation.is_path else ())
         new = [Pause(name, operation.group, False, until, operation.reason) for name in names]
@@ -140,7 +142,7 @@ def _new_snooze(state: State, task: Task, ms: int, options: op.ChangeOptions) ->
     """
     if options.snooze == "job":
         return None
-    limit = task.queue.limit if options.snooze in ("limit", "limit_group") else None
+    limit = task.queue.limit if options.snoozes_limit else None
     queue = (limit or task.queue).name
     group = task.shared.group if options.snooze in ("group", "limit_group") else None
     new = Pause(queue, group, True, state.now_ms + min(ms, MAX_SNOOZE_MS), options.snooze_reason)

@@ -1,4 +1,4 @@
-"""Keep shared limits up to date, and check the settings ``shared`` and ``uses``; see ``tables/shared_limit``."""
+"""Keep shared limits up to date, and check their settings and those of budgets; see ``tables/shared_limit``."""
 
 from typing import Final
 
@@ -47,9 +47,11 @@ def refusal(state: State, row: SettingsRow, before: SettingsRow) -> Refused | No
     elif (row.unit or row.budgets) and not row.shared:
         detail = "unit and budgets need the setting shared"
     elif row.shared:
-        detail = _why_no_limit(state, row, is_new=not before.shared)
+        detail = _why_no_limit(state, row, is_new=not before.shared) or _why_no_budgets(
+            state, row, before
+        )
         if not detail and bool(row.unit) != bool(before.unit):
-            detail = _why_still_needed(state, row.pattern)
+            detail = _why_still_needed(state, row.pattern) or _why_no_budget(state, row)
     elif before.shared:
         detail = _why_still_needed(state, row.pattern)
     if not detail and row.uses and row.uses != before.uses:
@@ -61,19 +63,41 @@ def _why_no_limit(state: State, row: SettingsRow, *, is_new: bool) -> str:
     name = row.pattern
     if is_new and (name in state.docs.functions or name in state.queues):
         return f"{name} is a queue: give the limit a name of its own"
-    for budget in (row.budgets or "").split():
-        if not state.settings.get(budget).unit or prefix_of(budget) != prefix_of(name):
-            return f"there is no budget {budget} below /{prefix_of(name)}: create it with shared and unit"
-    allowed = _OF_BUDGETS if row.unit else _OF_LIMITS
+    kind, allowed = ("budget", _OF_BUDGETS) if row.unit else ("limit", _OF_LIMITS)
     others = [
         field for field in row._fields if field not in allowed and getattr(row, field) is not None
     ]
+    owner = "a limit or a queue" if row.unit else "a queue"
     return (
-        f"{name} is a limit, so it cannot have {others[0]}: set that for a queue" if others else ""
+        f"{name} is a {kind}, so it cannot have {others[0]}: set that for {owner}" if others else ""
     )
 
 
+def _why_no_budgets(state: State, row: SettingsRow, before: SettingsRow) -> str:
+    """Return why a limit cannot draw on the budgets that it names."""
+    prefix = prefix_of(row.pattern)
+    for name in [name for name in row.budget_names if name not in before.budget_names]:
+        if prefix_of(name) != prefix:
+            return f"{row.pattern} can use only budgets below /{prefix}, because shards divide queues by prefix"
+        if name == row.pattern or not state.settings.get(name).unit:
+            return f"there is no budget {name}: create it with the settings shared and unit"
+        if len(state.settings.limits_of(name)) >= MAX_MEMBERS:
+            return f"at most {MAX_MEMBERS} limits can use one budget"
+    return ""
+
+
+def _why_no_budget(state: State, row: SettingsRow) -> str:
+    """Return why a name cannot become a budget, which would ignore what is set for its groups."""
+    name = row.pattern
+    has_slots = any(plan.max_running for plan in state.settings.plans.of_queue(name).values())
+    if row.unit and (has_slots or name in state.pauses.by_queue):
+        return f"a budget cannot have the pauses or the plans with max_running of {name}: first remove them"
+    return ""
+
+
 def _why_still_needed(state: State, name: str) -> str:
+    if limits := state.settings.limits_of(name):
+        return f"the budget {name} is in use: first remove it from the budgets of its limits ({len(limits)})"
     if members := _members_of(state, name):
         # The limit's owner may lack the permission to see these queues.
         counted = f"the queues that share it ({len(members)})"
@@ -105,5 +129,4 @@ def _why_no_member(state: State, name: str, limit: str) -> str:
 
 
 def _members_of(state: State, limit: str) -> list[str]:
-    rows = state.settings.rows()
-    return [row.pattern for row in rows if limit in (row.uses, *(row.budgets or "").split())]
+    return [row.pattern for row in state.settings.rows() if row.uses == limit]

@@ -37,6 +37,7 @@ from raftq_cluster.core.rules import TOPICS
 from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of, queues_of
 from raftq_cluster.core.snapshots.snapshot import QUEUE, SETTING, TOKEN_BUCKET, Record
 from raftq_cluster.core.state import MachineError, State
+from raftq_cluster.core.tables.claim_order import budgets
 from raftq_cluster.core.tables.indexes.rate_tokens import is_group_key
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.store import prefixes
@@ -154,7 +155,7 @@ def _apply_limits(state: State, records: Sequence[Record]) -> None:
             queue_settings.apply_to_queues(state, record[1])
             group_rates.mark_rate_changed(state, record[1])
         elif record[0] == TOKEN_BUCKET and is_group_key(record[1]):
-            group_rates.reevaluate(state, record[1])
+            group_rates.reevaluate(state, record[1].removesuffix(budgets.SUFFIX))
 
 
 def _seal(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:

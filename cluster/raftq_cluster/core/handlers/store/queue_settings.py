@@ -17,7 +17,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, PAUSED, RESUMED, Event
 from raftq_cluster.core.handlers.guards import ceilings
 from raftq_cluster.core.handlers.guards.authorization import forbidden
-from raftq_cluster.core.handlers.limits import group_rates, pauses, shared_limits
+from raftq_cluster.core.handlers.limits import debts, group_rates, pauses, shared_limits
 from raftq_cluster.core.outcomes import Done, Outcome, Plan, QueueStats, Refused, store_full
 from raftq_cluster.core.permissions import ADMIN, covers
 from raftq_cluster.core.rules import MORE_SETTINGS, OWNER_REMOVES_MEMBER
@@ -64,8 +64,9 @@ def configure(state: State, operation: op.Configure) -> Outcome:
         return refused
     if not state.settings.put(row, state.rules):
         return store_full("max_settings", max_patterns(state.rules))
-    if pattern in state.limits:
-        state.limits[pattern].read_settings(state.now_ms)
+    for name in (pattern, *state.settings.limits_of(pattern)):
+        if name in state.limits:
+            state.limits[name].read_settings(state.now_ms)
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
     claimant, token = operation.claimant, op.header_of(operation).token_name
@@ -74,14 +75,9 @@ def configure(state: State, operation: op.Configure) -> Outcome:
     )  # an event without a task
     apply_to_queues(state, pattern)
     # ``apply_to_queues`` does not update the groups' rate limits, which are stored outside the queues. So do it here.
-    if (row.rate_per_group, row.burst, row.budgets) != (
-        before.rate_per_group,
-        before.burst,
-        before.budgets,
-    ):
+    if (row.rate_per_group, row.burst) != (before.rate_per_group, before.burst):
         group_rates.mark_rate_changed(state, pattern)
-    if row.unit and row.rate != before.rate:
-        group_rates.forgive(state, pattern, None)
+    debts.apply_settings(state, row, before)
     return _DONE
 
 
@@ -131,6 +127,8 @@ def configure_group(state: State, operation: op.ConfigureGroup) -> Outcome:
         return Refused(
             "invalid", f"{operation.queue} is an app, and a plan is for one of its functions"
         )
+    if operation.max_running and state.settings.get(operation.queue).unit:
+        return Refused("invalid", f"{operation.queue} is a budget, so a plan there has only a rate")
     # This loop cannot fail after it has changed some of the queues. It fails only if a new plan would exceed the limit
     # on plans. An operation that selects several queues adds no plan, because it selects only queues in which ``group``
     # already has one.
@@ -147,6 +145,8 @@ def configure_group(state: State, operation: op.ConfigureGroup) -> Outcome:
         queue_controls.set_plan(state, plan)
         if plan.rate != old.rate:
             group_rates.reevaluate(state, group_key(name, group))
+            if state.settings.get(name).unit:
+                debts.cancel(state, name, group)
         if name in state.queues:
             state.notify_waiters(state.queues[name])
     # This event has no task.

@@ -726,6 +726,12 @@ class GroupedReady(Generic[T]):
                 self._save_for_views(group)
             group.mark = self.shares.charge(group.mark, run_ms, rivals, now_ms)
 
+    def charge_cost(self, task: T, cost_ms: int, now_ms: int) -> None:
+        """Like ``charge``, for the time that a budget needs for a task's cost. This also moves the group."""
+        if len(self._groups) > 1:
+            self.charge(task, cost_ms, now_ms)
+            self.add_held(task.shared.group, 0, 0)
+
     def set_mark(self, name: str, mark: int) -> None:
         """Set the mark (the virtual time in fair queueing) of an existing group."""
         if self._groups[name].mark != mark:

@@ -195,6 +195,13 @@ class Deadlines:
             self._times[name] = (ms, number)
             self._order.add((ms, name))
 
+    def renumber(self, name: str, ms: int, number: int) -> bool:
+        """Change the extra number of a name if its time is ``ms``, and return whether it is."""
+        if name not in self._times or self._times[name][0] != ms:
+            return False
+        self._times[name] = (ms, number)
+        return True
+
     def number_of(self, name: str) -> int:
         """Return the extra number that ``put`` has stored with a name, or 0 if the name is missing."""
         return self._times.get(name, (0, 0))[1]

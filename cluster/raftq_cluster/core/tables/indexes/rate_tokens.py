@@ -2,7 +2,7 @@
 
 A token allows one claim. One timestamp, ``empty_at_us``, describes a token bucket: all tokens that were generated up to
 that time are used (see ``rates``). A queue with tasks stores its own timestamp. This table stores the timestamps of
-empty queues, of shared limits and of rate-limited groups.
+empty queues, of shared limits, of budgets and of rate-limited groups.
 
 A group's key is its queue's name and its own name, joined by a space. Queue names contain no spaces, so the keys of
 groups and queues never collide.
@@ -18,7 +18,9 @@ although their token is due.
 from collections.abc import Iterator
 from typing import Final
 
+from raftq.wire.durations import DAY_MS, MINUTE_MS
 from raftq.wire.names import prefix_of
+from raftq_cluster.core.tables.claim_order.budgets import SUFFIX
 from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.containers.sorted_list import Deadlines
 from raftq_cluster.core.tables.queue import Queue
@@ -30,6 +32,8 @@ MAX_KEPT: Final = 100_000  # the maximum number of token buckets of empty queues
 _LARGE_DIVISOR: Final = 100
 # The most token buckets that one log entry drops, and the most queues that it wakes (about 1 ms of work).
 _MAX_STEPS: Final = 1_000
+# A full table evicts the buckets that it would drop first. So a budget's own bucket is kept beyond its groups'.
+_BUDGET_KEPT_MS: Final = 7 * DAY_MS
 
 
 def group_key(queue: str, group: str) -> str:
@@ -148,6 +152,12 @@ class RateLimits:
         if _is_large(self._by_prefix[prefix]):
             self._large[prefix] = None
 
+    def store_budget(self, name: str, empty_at_us: int, full_ms: int) -> None:
+        """Like ``store_bucket``, for a budget or a debt. The end is rounded up, so that most calls sort nothing."""
+        until_ms = (full_ms // MINUTE_MS + 1) * MINUTE_MS + (0 if " " in name else _BUDGET_KEPT_MS)
+        if not self._buckets.renumber(name, until_ms, empty_at_us):
+            self.store_bucket(name, empty_at_us, until_ms)
+
     def _remove_bucket(self, name: str) -> None:
         if name not in self._buckets:
             return
@@ -173,8 +183,8 @@ class RateLimits:
         return len(self._buckets) > 0
 
     def groups(self) -> list[str]:
-        """Return the keys of the groups for which a token bucket is stored."""
-        return [key for key, _ in self._buckets.items() if is_group_key(key)]
+        """Return the keys of the groups for which a token bucket or a debt is stored."""
+        return [key.removesuffix(SUFFIX) for key, _ in self._buckets.items() if is_group_key(key)]
 
     def resume_queue(self, queue: Queue) -> None:
         """Restore the token bucket of a rate-limited queue that was empty and is now being created again."""

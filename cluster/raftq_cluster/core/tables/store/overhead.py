@@ -7,7 +7,7 @@ estimate only to decide whether to accept new work, so snapshots and state hashe
 
 from typing import Final
 
-from raftq_cluster.core.field_types import expires_ms_of, key_of
+from raftq_cluster.core.field_types import cost_of, expires_ms_of, key_of
 from raftq_cluster.core.tables.task_fields import SharedFields, has_only_common_keep
 
 # The overhead per task. Each size is added if the condition beside it holds.
@@ -21,6 +21,7 @@ _SHARED_FIELDS_BYTES: Final = 120  # the task sets any field of ``SharedFields``
 _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280
 _EXPIRY_BYTES: Final = 250
+_COST_BYTES: Final = 280  # besides its text
 _ERROR_BYTES: Final = 130
 # What a cancellation adds to a plain task that was never claimed.
 CANCELLED_BYTES: Final = WORK_BYTES + _SHARED_FIELDS_BYTES + _OPTIONAL_BYTES
@@ -70,6 +71,7 @@ def shared_bytes(shared: SharedFields) -> int:
         size_bytes += _OPTIONAL_BYTES
         size_bytes += _KEY_BYTES if key_of(optional) else 0
         size_bytes += _EXPIRY_BYTES if expires_ms_of(optional) else 0
+        size_bytes += _COST_BYTES + len(cost) if (cost := cost_of(optional)) else 0
     if has_failed:
         size_bytes += _ERROR_BYTES + (0 if err.isascii() else _WIDE_TEXT_FACTOR * len(err))
     return size_bytes

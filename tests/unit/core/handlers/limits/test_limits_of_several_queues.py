@@ -325,3 +325,32 @@ def test_turns_starve_no_member_and_leave_little_unused(limit, worker_of_b, leas
     a, b = starts_of(limit, {A: (8, 50), B: worker_of_b})
     assert a >= least[0]
     assert b >= least[1]
+
+
+@pytest.mark.parametrize(("rules", "is_ranked"), [(2, False), (3, True)])
+def test_highest_priority_of_all_members_starts_first(rules, is_ranked) -> None:
+    table = table_of(max_running=1)
+    table.machine.set_rules(rules)
+    table.configure("/m/c", uses=LIMIT)  # its order ignores priorities, so they count as 0
+    for queue in (A, B):
+        table.configure(queue, uses=LIMIT, order="priority")
+    table.insert(A)
+    row = table.claim_one(A)
+    for queue, priority in [(A, -9), (B, 5), (A, 3), ("/m/c", 9), (B, -1)] * 3:
+        table.insert(queue, priority=priority)
+    started = []
+    for _ in range(15):
+        table.delete(row)
+        row = table.claim_one(A, B, "/m/c")
+        started.append(row.priority)
+    assert (started[::3] == [5, 3, 9, -1, -9] == started[2::3]) == is_ranked
+
+
+def test_member_without_workers_delays_lower_priorities_for_one_turn() -> None:
+    table = table_of(max_running=1)
+    table.configure(A, uses=LIMIT, order="priority")
+    table.insert(A, priority=9)
+    table.insert(B)
+    assert not table.claim(B)
+    table.pass_ms(TURN_MS)
+    assert table.claim(B)
