@@ -195,7 +195,9 @@ def test_configure_of_keeps_rate_verbatim(rate: str) -> None:
     assert requests.configure_of(Builder(), document).settings.rate == rate
 
 
-@pytest.mark.parametrize("rate", ["", "100", "0/s", "1.5/s", "100/d", "1000000/s", "1/s\n", "/s"])
+@pytest.mark.parametrize(
+    "rate", ["", "100", "0/s", "1.5/s", "100/d", "1000000000000/s", "1/s\n", "/s"]
+)
 def test_configure_of_rejects_invalid_rate_with_example(rate: str) -> None:
     with pytest.raises(Refusal, match="100/s") as caught:
         requests.configure_of(Builder(), ConfigureRequest(pattern="*", rate=rate))
