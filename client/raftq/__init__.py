@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         UpdateUnanswered,
     )
     from raftq.jobs import (
+        Budget,
         CurrentJob,
         Job,
         JobFunction,
@@ -132,6 +133,7 @@ _EXPORTS: "Final" = {
         "UpdateUnanswered",
     ),
     "raftq.jobs": (
+        "Budget",
         "CurrentJob",
         "Job",
         "JobFunction",
@@ -187,6 +189,7 @@ __all__ = [
     "Append",
     "AsyncClient",
     "AsyncFlow",
+    "Budget",
     "Change",
     "ChangeRefused",
     "ChildCancelled",

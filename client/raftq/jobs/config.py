@@ -1,4 +1,4 @@
-"""The options of ``@app.job`` and ``app.limit``, and their validation."""
+"""The options of ``@app.job``, ``app.limit`` and ``app.budget``, and their validation."""
 
 import re
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
@@ -6,10 +6,11 @@ from dataclasses import dataclass, replace
 from datetime import tzinfo
 from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 
-from raftq.jobs.limits.limit import Limit, LimitOptions, LimitSpec, limit_spec
+from raftq.jobs.limits.costs import CostFunction, is_unit
+from raftq.jobs.limits.limit import Budget, Limit, LimitOptions, LimitSpec, limit_spec
 from raftq.jobs.limits.outages import OUTCOMES, OutageDetector
 from raftq.transport.backoff import Backoff
-from raftq.wire.documents import MAX_BATCH_SIZE, Order
+from raftq.wire.documents import MAX_BATCH_SIZE, MAX_BUDGETS, Order
 from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.names import POOL_PATTERN, TOPICS, is_topic, prefix_of
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
@@ -59,6 +60,7 @@ class _ClaimOptions(TypedDict, total=False):
     burst: int | None
     order: Order | None
     uses: Limit | None
+    cost: CostFunction | None
 
 
 class _Topic(Protocol):
@@ -108,6 +110,7 @@ class JobConfig:
     burst: int | None = None
     order: Order | None = None
     limit: Limit | None = None  # the option ``uses``
+    cost: CostFunction | None = None
     # The three ``batch_*`` fields are set only for a function with ``@app.batch_job``.
     batch_size: int | None = None
     batch_wait_ms: int | None = None
@@ -133,6 +136,13 @@ class JobConfig:
     def uses(self) -> str | None:
         """The name of the shared limit."""
         return None if self.limit is None else self.limit.path
+
+    @property
+    def units(self) -> Sequence[str] | None:
+        """What the budgets of the limit count. None for a stub without a limit, because other code may declare one."""
+        if self.limit is None:
+            return None if self.is_external else ()
+        return limit_spec(self.limit).units
 
     def limits(self) -> dict[str, Any]:
         """Return the limits, the order and the batch settings that are set, as queue settings."""
@@ -205,12 +215,14 @@ def config_of(queue: str, options: JobOptions) -> JobConfig:
         burst=options.get("burst"),
         order=options.get("order"),
         limit=_limit_in(queue, options.get("uses")),
+        cost=options.get("cost"),
         pool=options.get("pool", DEFAULT_POOL),
         schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
         topics=_topic_names(queue, options.get("on")),
         is_external=options.get("external", False),
     )
     _check_limits(queue, config)
+    _check_cost(queue, config)
     check_pool(queue, config.pool)
     if config.is_external:
         refuse_options(
@@ -233,7 +245,7 @@ def batch_config_of(
     refuse_options(options.keys() & {"on"}, "a batch job", "subscribe a job that enqueues the item")
     refuse_options(options.keys() & {"external"}, "a batch job", "write @app.job(external=True)")
     config = config_of(queue, options)
-    if config.limit is not None and limit_spec(config.limit).outages is not None:
+    if config.limit is not None and limit_spec(config.limit).outages.pause_on:
         advice = 'use a limit without it, and raise raftq.Snooze(…, scope="limit") in an outage'
         refuse_options(["pause_on"], "a batch job", advice)
     if type(size) is not int or not 1 <= size <= MAX_BATCH_SIZE:
@@ -267,20 +279,65 @@ def limit_of(path: str, options: LimitOptions) -> Limit:
         )
     if not 0 < pause_s * 1_000 <= DAY_MS:
         raise ValueError(f"{path}: pause_for= is longer than 0, and at most a day")
-    outages = OutageDetector(pause_on, pause_s) if pause_on else None
-    return Limit(path, LimitSpec(settings=settings, outages=outages))
+    if budgets := _budgets_in(path, options.get("budgets", ())):
+        settings["budgets"] = [budget.path for budget in budgets]
+    units = sorted({budget.unit for budget in budgets})
+    outages = OutageDetector(pause_on, pause_s)
+    return Limit(path, LimitSpec(settings=settings, outages=outages, budgets=budgets, units=units))
+
+
+def budget_of(path: str, unit: str, rates: JobOptions) -> Budget:
+    """Like :func:`limit_of`, for ``app.budget``."""
+    if not is_unit(unit):
+        raise ValueError(
+            f'{path}: unit= is a name of up to 32 lowercase letters, digits and "_", such as "tokens"'
+        )
+    return Budget(path, unit, config_of(path, rates).limits())
+
+
+def _budgets_in(path: str, given: object) -> list[Budget]:
+    """Check the option ``budgets`` of a limit, and return it without duplicates."""
+    if not (isinstance(given, list | tuple) and all(isinstance(each, Budget) for each in given)):
+        raise TypeError(
+            f"{path}: budgets= takes a list of what app.budget(…) returns, not {given!r}"
+        )
+    budgets = list(dict.fromkeys(given))
+    if len(budgets) > MAX_BUDGETS:
+        raise ValueError(f"{path}: a limit can have at most {MAX_BUDGETS} budgets")
+    for budget in budgets:
+        _check_prefix(path, budget.path, "budget")
+    return budgets
 
 
 def _limit_in(queue: str, uses: object) -> Limit | None:
     """Check the option ``uses`` of a queue's function."""
+    if isinstance(uses, Budget):
+        raise TypeError(
+            f"{queue}: uses= takes a limit, so give {uses.path} to one: app.limit(…, budgets=[…])"
+        )
     if not isinstance(uses, Limit | None):
         raise TypeError(f"{queue}: uses= takes one limit, as app.limit(…) returns it, not {uses!r}")
-    if uses is not None and prefix_of(uses.path) != prefix_of(queue):
-        raise ValueError(
-            f"{queue} cannot use {uses.path}, because their paths begin with different segments:"
-            " give both apps one prefix, or split the limit"
-        )
+    if uses is not None:
+        _check_prefix(queue, uses.path, "limit")
     return uses
+
+
+def _check_prefix(user: str, path: str, kind: str) -> None:
+    if prefix_of(path) != prefix_of(user):
+        raise ValueError(
+            f"{user} cannot use {path}, because their paths begin with different segments:"
+            f" give both apps one prefix, or split the {kind}"
+        )
+
+
+def _check_cost(queue: str, config: JobConfig) -> None:
+    if config.cost is None:
+        return
+    if config.topics or config.schedule:
+        target = "the jobs of on= and schedule=, which a node enqueues"
+        refuse_options(["cost"], target, "let this job enqueue the call")
+    if config.units is not None and not config.units:
+        refuse_options(["cost"], queue, "it needs uses= with a limit that has budgets=")
 
 
 def _check_limits(queue: str, config: JobConfig) -> None:

@@ -100,6 +100,19 @@ class CurrentJob(MigrationHints):
             self._state.store(job_state.PROGRESS, encoded)
         self._state.channel.has_progressed = True
 
+    def charge(self, /, **amounts: int) -> None:
+        """Report what this run has really cost, as in ``charge(tokens=1200)``. Several calls add up. Thread-safe.
+
+        When the run ends, even with an error, the sum of each unit replaces its estimate from ``cost=``. In a batch,
+        the sum over all its jobs replaces all their estimates, so you can charge the whole call to one of them.
+
+        Raises:
+            TypeError: no budget of the job's limit has this unit, or the amount is not an integer.
+            ValueError: the amount is negative, or above a trillion.
+            MisuseError: the job's function has ended.
+        """
+        self._state.charge(amounts)
+
     def emit(self, chunk: object) -> None:
         """Append a JSON value to the job's output, which ``job.stream()`` reads. Thread-safe, and never blocks.
 

@@ -16,7 +16,8 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypedDict
 from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
 from raftq.jobs.config import JobConfig
-from raftq.jobs.limits.limit import Limit
+from raftq.jobs.limits.costs import Estimator
+from raftq.jobs.limits.limit import Budget, Limit
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert, Task
 
@@ -63,7 +64,7 @@ class AppState:
         self.middlewares: list[Callable[[Any], Any]] = []
         # The resources that workers open at startup, as tuples of (worker pool, resource name, resource).
         self.pool_resources: list[tuple[str, str, Any]] = []
-        self.limits: dict[str, Limit] = {}  # by path
+        self.limits: dict[str, Limit | Budget] = {}  # by path
         self.workers: set[object] = set()  # those that are running in this process
         self.header_hooks: list[HeaderHook] = []
         self.in_memory: InMemory | None = None
@@ -157,6 +158,7 @@ class JobSpec:
     def __init__(self, config: JobConfig, arguments: Arguments) -> None:
         self.config = config
         self.arguments = arguments
+        self.estimate: Estimator | None = None  # None without ``cost=``
         self.topics: dict[str, JobDefinition] = {}  # the declarations in ``on=``, by queue
         # Whether ``RunState._drop_duplicate`` has warned that a job enqueued its own key with other arguments. That
         # warning is logged only once for each function.

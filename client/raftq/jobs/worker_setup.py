@@ -33,7 +33,8 @@ from raftq.jobs.definition import (
 from raftq.jobs.deploys.deploy_sync import DeploySync
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
-from raftq.jobs.limits.limit import Limit, limit_spec
+from raftq.jobs.limits.limit import Budget, Limit, limit_spec
+from raftq.jobs.limits.limited_calls import limited
 from raftq.jobs.resources import open_resource
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
@@ -113,6 +114,8 @@ def worker_of(
             cast(_WorkflowSpec, spec_of(function)).register(worker, app_state(app).middlewares)
         else:
             handler = job_handler(function, _middlewares_of(app, function))
+            if (limit := spec_of(function).config.limit) is not None:
+                handler = limited(handler, limit)
             handle_jobs(worker, function, handler, spec_of(function).config.backoff)
     return worker
 
@@ -158,14 +161,20 @@ def _select(
 
 def _limits_of(
     apps: Sequence[WorkerApp], served: Mapping[str, JobDefinition], *, is_partial: bool
-) -> list[Limit]:
-    """Return the shared limits that a worker stores: those that its functions use, and without ``only`` all others."""
+) -> list[Limit | Budget]:
+    """Return the limits and budgets that a worker stores: those that its functions use, and without ``only`` all."""
     used = [limit for function in served.values() if (limit := spec_of(function).config.limit)]
     declared = (
         [] if is_partial else [limit for app in apps for limit in app_state(app).limits.values()]
     )
-    limits: dict[str, Limit] = {}
-    for limit in (*used, *declared):
+    budgets = [
+        budget
+        for limit in (*used, *declared)
+        if isinstance(limit, Limit)
+        for budget in limit_spec(limit).budgets
+    ]
+    limits: dict[str, Limit | Budget] = {}
+    for limit in (*budgets, *used, *declared):
         if limits.setdefault(limit.path, limit) is not limit:
             raise ValueError(f"there are two limits {limit.path}: declare it once, and import it")
         if any(limit.path in app.functions for app in apps):
@@ -180,7 +189,7 @@ def _middlewares_of(app: WorkerApp, function: JobDefinition) -> Sequence[Middlew
     middlewares = app_state(app).middlewares
     limit = spec_of(function).config.limit
     outages = None if limit is None else limit_spec(limit).outages
-    return middlewares if outages is None else [*middlewares, outages.watch]
+    return [*middlewares, outages.watch] if outages and outages.pause_on else middlewares
 
 
 def _check_options(names: set[str]) -> None:

@@ -82,9 +82,8 @@ class InMemoryApp:
     @contextmanager
     def _attached(self, app: WorkerApp) -> Iterator[None]:
         for function in app.functions.values():
-            limit = spec_of(function).config.limit
-            if limit is not None and (outages := limit_spec(limit).outages) is not None:
-                outages.reset()
+            if (limit := spec_of(function).config.limit) is not None:
+                limit_spec(limit).outages.reset()
         # Subscribe now, as if the app's workers had run before the test.
         if subscribers := [
             function for function in app.functions.values() if spec_of(function).config.topics

@@ -79,7 +79,8 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     it are kept. In a workflow's step, ``Snooze`` delays only that step, whatever the ``scope``.
 
     ``"limit"`` and ``"limit_group"`` are like ``"queue"`` and ``"group"``, but for all queues that share the job's
-    limit, if it has one; see :meth:`raftq.App.limit`.
+    limit, if it has one; see :meth:`raftq.App.limit`. Both refund the job's ``cost``, unless it has charged something.
+    A job that snoozes the limit again, although another has succeeded since, holds back only itself.
     """
 
     def __init__(self, delay: Duration, *, reason: str = "", scope: _Scope = "job") -> None:

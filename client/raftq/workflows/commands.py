@@ -69,7 +69,7 @@ class Command(OrderedFuture):
     at = 0
     tries = Tries()
     must_stop = False
-    # The node's error, if the node has refused to insert this child. Reset to None once the error is in the journal.
+    # Why this child cannot be inserted: an error of the node or of ``cost=``. Reset to None once it is in the journal.
     refusal: wire.StoredError | None = None
     # Whether this command is a failed child workflow that a requeue of its parent can continue.
     can_resume = False

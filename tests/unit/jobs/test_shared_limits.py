@@ -1,7 +1,9 @@
 """``app.limit`` and ``uses=``: one limit for several functions, and ``pause_on``."""
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -75,6 +77,80 @@ def test_snooze_with_scope_of_limit_holds_back_other_functions(scope, in_time):
         assert [item for _, item in partner.calls] == in_time
         jobs.advance("2s")
         assert len(partner.calls) == 3
+
+
+def too_many_requests(item):
+    return raftq.Snooze("1m", scope="limit") if item == "oversized" else None
+
+
+def test_snooze_of_limit_by_job_that_is_always_refused_holds_back_others_only_once():
+    partner = Partner(rate="1/s")
+    partner.error_of = too_many_requests
+    with partner.jobs as jobs:
+        partner.charge.enqueue("oversized")
+        jobs.advance()
+        partner.enqueue(3)
+        jobs.advance("90s")
+        partner.enqueue(2, delay="100s")
+        jobs.advance("102s")
+    assert [at // 1_000 for at, _ in partner.calls[-2:]] == [190, 191]
+
+
+def test_snooze_of_limit_by_job_that_is_first_after_each_pause_lets_others_pass():
+    partner = Partner(rate="1/s")
+    partner.error_of = too_many_requests
+    with partner.jobs as jobs:
+        partner.charge.options(priority=9).enqueue("oversized")
+        partner.charge.enqueue("healthy")
+        jobs.advance("3m")
+    assert len(partner.calls) == 1
+
+
+@pytest.mark.parametrize("way", ["middleware", "group", "same object", "batch", "item of batch"])
+def test_snooze_of_limit_is_narrowed_wherever_it_comes_from(way):
+    partner, snooze = Partner(), raftq.Snooze("1m", scope="limit")
+    errors = {"middleware": OSError(), "group": ExceptionGroup("", [snooze])}
+
+    @partner.app.middleware
+    def translate(_job):
+        try:
+            yield
+        except OSError:
+            raise snooze from None
+
+    def refused(items: list[str]):
+        if way == "item of batch":
+            return [snooze] * len(items)
+        raise errors.get(way, snooze)
+
+    is_batch = "batch" in way
+    register = partial(partner.app.batch_job, size=2, wait=0) if is_batch else partner.app.job
+    function = register(uses=partner.limit)(refused)
+    with partner.jobs as jobs:
+        function.enqueue("a" if is_batch else [])
+        jobs.advance()
+        for delay in ("1s", "190s", "250s"):
+            partner.enqueue(1, delay=delay)
+        jobs.advance("250s")
+    assert partner.calls[0][0] >= 60_000
+    assert [at for at, _ in partner.calls[1:]] == [190_000, 250_000]
+    assert snooze.scope == "limit"
+
+
+def test_snooze_of_limit_still_keeps_backlog_from_api_with_exhausted_quota():
+    partner, calls = Partner(rate="10/s"), Counter()
+
+    def five_a_minute(_item):
+        minute, ms = divmod(partner.jobs.queue.clock.time_ms() - start_ms, 60_000)
+        calls[minute] += 1
+        return raftq.Snooze(60 - ms / 1_000, scope="limit") if calls[minute] > 5 else None
+
+    partner.error_of, start_ms = five_a_minute, partner.jobs.queue.clock.time_ms()
+    with partner.jobs as jobs:
+        partner.enqueue(20)
+        jobs.advance("4m")
+    assert len(partner.calls) == 20
+    assert max(calls.values()) <= 7
 
 
 @pytest.mark.slow
@@ -211,6 +287,20 @@ def test_outage_detector_does_not_pause_for_jobs_that_failed_before_a_success():
 def test_outage_detector_allows_few_calls_for_each_pause_of_long_outage():
     detector = OutageDetector((OSError,), 5)
     scopes = [Run(detector, str(number % 20)).fail() for number in range(2_000)]
+    assert scopes.count("limit") > 2_000 / 7
+
+
+def test_outage_detector_pauses_limit_at_first_refusal_of_each_job():
+    detector = OutageDetector((), 5)
+    assert detector.note_refusal(["a"]) == "limit"
+    detector.note_success("healthy", detector.note_start())
+    scopes = [detector.note_refusal(ids) for ids in (["a"], ["b", "a"], ["c"])]
+    assert scopes == ["job", "job", "limit"]
+
+
+def test_outage_detector_allows_few_calls_for_each_pause_while_all_jobs_are_refused():
+    detector = OutageDetector((), 5)
+    scopes = [detector.note_refusal([str(number % 20)]) for number in range(2_000)]
     assert scopes.count("limit") > 2_000 / 7
 
 

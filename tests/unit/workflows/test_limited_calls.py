@@ -131,3 +131,73 @@ def test_flow_refuses_mistake_with_limited_job(app, jobs, call, log, mistake, me
     jobs.advance()
     assert message in handle.status().error
     assert log == []
+
+
+@pytest.fixture
+def estimates():
+    """The function behind ``cost=`` of ``ask`` is the last item."""
+    return [lambda words: {"tokens": len(words)}]
+
+
+@pytest.fixture
+def ask(app, log, estimates):
+    """A job with a budget, which logs its estimate."""
+    llm = app.limit("llm", budgets=[app.budget("tokens", unit="tokens")])
+
+    @app.job(uses=llm, cost=lambda words: estimates[-1](words))  # noqa: PLW0108 - a test replaces it
+    def ask(words: list[str]) -> list[str]:
+        log.append(raftq.current_job().task.cost["tokens"])
+        return [*words, "answer"]
+
+    return ask
+
+
+def test_child_enqueue_and_undo_have_cost_of_arguments_at_their_call(app, jobs, ask, log):
+    @app.workflow
+    async def chat(flow) -> None:
+        words = ["a"]
+        answer = flow.options(undo=ask).child(ask, words)
+        words += ["b", "c"]
+        await answer
+        await flow.enqueue(ask, words)
+        await flow.sleep("1s")
+        raise raftq.Reject
+
+    chat.enqueue()
+    jobs.advance("2s")
+    assert log == [1, 3, 2]
+
+
+def test_replay_does_not_call_cost_of_recorded_child(app, jobs, ask, estimates):
+    @app.workflow
+    def chat(flow) -> list[str]:
+        answer = flow.child(ask, ["a"])
+        flow.sleep("1h")
+        return answer
+
+    handle = chat.enqueue()
+    jobs.advance()
+    estimates.append(lambda _words: 1 / 0)
+    jobs.advance("1h")
+    assert handle.result() == ["a", "answer"]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_error_of_cost_fails_child_also_in_replay_after_fix(app, jobs, ask, estimates, is_first):
+    @app.workflow
+    def chat(flow) -> str:
+        if not is_first:
+            flow.step(int)
+        try:
+            flow.child(ask, ["a"])
+        except ZeroDivisionError:
+            flow.sleep("1h")
+            return "failed"
+        return "asked"
+
+    estimates.append(lambda _words: 1 / 0)
+    handle = chat.enqueue()
+    jobs.advance()
+    estimates.pop()
+    jobs.advance("1h")
+    assert handle.result() == "failed"

@@ -3,6 +3,7 @@
 :mod:`raftq.jobs.deploys.deploy_sync` stores the declarations.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, TypeAlias
@@ -15,7 +16,7 @@ from raftq.jobs.definition import JobDefinition, spec_of
 from raftq.jobs.deploys.in_code import schedule_in_code
 from raftq.jobs.deploys.origins import Origin
 from raftq.jobs.deploys.versions import EMPTY_DIGEST, CodeVersions
-from raftq.jobs.limits.limit import Limit, limit_spec
+from raftq.jobs.limits.limit import Budget, Limit, settings_of
 from raftq.wire.live_code import Declared
 from raftq.wire.names import FUNCTIONS_SUFFIX
 
@@ -49,7 +50,7 @@ class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 @dataclass(frozen=True, kw_only=True, slots=True, eq=False)
 class Declaration:
-    """What the code declares about one function or shared limit."""
+    """What the code declares about one function or shared limit. A budget counts as a shared limit."""
 
     queue: str  # or the path of a limit
     key: str  # of the record
@@ -71,6 +72,10 @@ class Declaration:
         return "shared" in self.limits
 
     @property
+    def is_budget(self) -> bool:
+        return "unit" in self.limits
+
+    @property
     def settings(self) -> dict[str, Any]:
         """All queue settings in the code."""
         history_ms = self.record.history_ms
@@ -78,7 +83,7 @@ class Declaration:
 
     def removes(self, setting: str) -> bool:
         """Return whether to remove a setting that earlier code has stored."""
-        return setting not in self.limits and setting in (*BOUNDS, "uses")
+        return setting not in self.limits and setting in (*BOUNDS, "uses", "budgets")
 
     def replacing(self, old: FunctionRecord) -> FunctionRecord:
         """Return the record that replaces ``old`` if this code is current."""
@@ -118,9 +123,9 @@ def declaration_of(
     )
 
 
-def declaration_of_limit(limit: Limit) -> Declaration:
+def declaration_of_limit(limit: Limit | Budget) -> Declaration:
     """Return what the code declares about a limit. The key has a slash, so nodes do not take it for a function."""
-    limits = dict(limit_spec(limit).settings)
+    limits = settings_of(limit)
     return Declaration(
         queue=limit.path,
         key=f"limit/{limit.path.rpartition('/')[2]}",
@@ -128,6 +133,11 @@ def declaration_of_limit(limit: Limit) -> Declaration:
         limits=limits,
         digest=digest_of_parts(limits),
     )
+
+
+def shared_in(settings: Mapping[str, Any]) -> list[str]:
+    """Return the shared limit or the budgets that some queue settings name."""
+    return [settings["uses"]] if "uses" in settings else settings.get("budgets", [])
 
 
 def namespace_of(queue: str) -> str:

@@ -40,7 +40,7 @@ from raftq.jobs.deploys.subscriptions import (
     unsubscribe_deleted,
 )
 from raftq.jobs.history import warn_about_retention
-from raftq.jobs.limits.limit import Limit
+from raftq.jobs.limits.limit import Budget, Limit
 from raftq.safe_text.command_line import command_line
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.clock import Clock
@@ -54,6 +54,7 @@ SWEEP_INTERVAL_S: Final = (
     3_600.0  # how often it looks for abandoned subscriptions while no code changes
 )
 SHARING_FORMAT: Final = 2  # the log format of the node's features ``SHARED_LIMITS`` and ``TOPICS``
+BUDGETS_FORMAT: Final = 3  # that of ``BUDGETS``
 
 _log: Final = logging.getLogger("raftq.worker")
 
@@ -63,7 +64,7 @@ class DeploySync:
 
     Args:
         functions: the functions to declare, by queue.
-        limits: the shared limits to declare.
+        limits: the shared limits and budgets to declare.
         pools: the pools that the worker runs.
         unselected: the queues of the further functions in its apps, which it must leave alone; None without ``only``.
     """
@@ -71,7 +72,7 @@ class DeploySync:
     def __init__(
         self,
         functions: Mapping[str, JobDefinition],
-        limits: Iterable[Limit],
+        limits: Iterable[Limit | Budget],
         pools: Collection[str],
         *,
         unselected: Collection[str] | None,
@@ -189,19 +190,11 @@ class DeploySync:
 
     async def _check_log_format(self, client: AsyncClient) -> None:
         """Raise InvalidRequest if the code declares something for which the cluster is too old."""
-        needs = [
-            f"the limit {declaration.queue}"
-            for declaration in self._declarations
-            if declaration.is_limit
-        ]
-        needs += [
-            f"on= of {declaration.queue}"
-            for declaration in self._declarations
-            if declaration.record.has_subscribed
-        ]
-        if needs and (await client.cluster.status()).log_format < SHARING_FORMAT:
+        needs = filter(None, map(_log_format_of, self._declarations))
+        log_format, feature = max(needs, key=lambda need: need[0], default=(0, ""))
+        if feature and (await client.cluster.status()).log_format < log_format:
             raise InvalidRequest(
-                f"the cluster is too old for {needs[0]}: upgrade raftq on all nodes, and then run"
+                f"the cluster is too old for {feature}: upgrade raftq on all nodes, and then run"
                 " 'raftq cluster upgrade'"
             )
 
@@ -365,6 +358,17 @@ def _names_by_path(
         if path in names:
             names[path].add(name)
     return names
+
+
+def _log_format_of(declaration: Declaration) -> tuple[int, str] | None:
+    """Return the log format that a declaration needs, and the part that needs it. None if any format will do."""
+    if declaration.is_budget:
+        return BUDGETS_FORMAT, f"the budget {declaration.queue}"
+    if declaration.is_limit:
+        return SHARING_FORMAT, f"the limit {declaration.queue}"
+    if declaration.record.has_subscribed:
+        return SHARING_FORMAT, f"on= of {declaration.queue}"
+    return None
 
 
 def _needs_limits(declaration: Declaration) -> bool:

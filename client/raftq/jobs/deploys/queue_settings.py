@@ -5,7 +5,7 @@
 - A record and a setting cannot be written atomically. So a worker removes the old value from the record, writes the
   setting, and then records the new value. After a crash in between, the setting is written again.
 - A limit that the code has dropped stays in the record until a worker has removed it from the queue.
-- A shared limit is stored before the queues that use it.
+- A budget is stored before its limits, and a shared limit before the queues that use it.
 """
 
 import logging
@@ -17,7 +17,7 @@ from msgspec.structs import asdict
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import Overloaded, PermissionDenied
-from raftq.jobs.deploys.declarations import BOUNDS, Declaration, SettingsInCode
+from raftq.jobs.deploys.declarations import BOUNDS, Declaration, SettingsInCode, shared_in
 from raftq.jobs.history import warn_about_retention, write_retention
 from raftq.safe_text.command_line import command_line, options_of
 from raftq.wire.queue_settings import Settings
@@ -27,6 +27,7 @@ _RESETS: Final = {
     **dict.fromkeys(BOUNDS, 0),
     "batch_size": 0,
     "uses": 0,
+    "budgets": 0,
     "order": "priority",
     "history_ms": "inherit",
 }
@@ -75,17 +76,16 @@ async def write_settings(
                 warn_about_retention(error, declaration.queue, history_ms)
         return {}
     written = {}
-    for declaration in sorted(declared, key=lambda declaration: not declaration.is_limit):
+    unreadable = _unreadable(declared, rows)
+    for declaration in sorted(declared, key=lambda each: (not each.is_budget, not each.is_limit)):
         queue, stored = declaration.queue, declared[declaration]
-        if declaration.limits.get("uses") in held:
+        if not held.isdisjoint(shared_in(declaration.limits)):
             held.add(queue)
             continue
-        if queue not in rows and any(row.uses == queue for row in rows.values()):
-            held.discard(queue)  # a limit in use exists, so the token only may not read it
+        if queue in unreadable:
+            held.discard(queue)
             continue
-        members = [
-            declaration.queue for declaration in declared if declaration.limits.get("uses") == queue
-        ]
+        members = [member.queue for member in declared if member.limits.get("uses") == queue]
         try:
             changes = await _write_settings_of(client, declaration, stored, rows, members)
         except Overloaded as error:
@@ -96,6 +96,15 @@ async def write_settings(
         if stored | changes != stored:
             written[declaration] = changes
     return written
+
+
+def _unreadable(declared: SettingsInCode, rows: dict[str, Settings]) -> set[str]:
+    """Return the limits and budgets that ``rows`` lacks although they are in use. The token only may not read them."""
+    in_use = {name for row in rows.values() for name in (row.uses, *(row.budgets or ())) if name}
+    for declaration in declared:
+        if declaration.queue in in_use and declaration.queue not in rows:
+            in_use.update(shared_in(declaration.limits))
+    return in_use - rows.keys()
 
 
 async def _write_settings_of(
@@ -137,7 +146,7 @@ async def _remove_settings(
         removals: dict[str, Any] = dict.fromkeys(unchanged)
         with suppress(PermissionDenied):
             await client.configure(queue, **removals)
-            _log.info("%s: removed %s, which its code no longer has", queue, options_of(unchanged))
+            _log.info("%s: removed %s, which its code no longer has", queue, _options_of(unchanged))
             return {name: value for name, value in current.items() if name not in unchanged}
     return current
 
@@ -164,7 +173,7 @@ def _warn_about_overrides(queue: str, stored: dict[str, Any], current: dict[str,
         _log.warning(
             "%s keeps an operator's setting, which differs from its code: %s. To return to the code's: %s",
             queue,
-            options_of(_as_keywords({name: current[name] for name in in_code})),
+            _options_of(_as_keywords({name: current[name] for name in in_code})),
             _set_command(queue, _as_keywords(in_code)),
         )
 
@@ -202,4 +211,14 @@ def _permission_hint(queue: str, limits: dict[str, Any], members: list[str]) -> 
 
 
 def _set_command(queue: str, limits: dict[str, Any]) -> str:
-    return command_line("raftq queues set", queue, options=options_of(limits))
+    return command_line("raftq queues set", queue, options=_options_of(limits))
+
+
+def _options_of(settings: dict[str, Any]) -> str:
+    """Return settings as the options of ``raftq queues set``, which takes a list with commas."""
+    return options_of(
+        {
+            name: ",".join(value) if isinstance(value, list) else value
+            for name, value in settings.items()
+        }
+    )

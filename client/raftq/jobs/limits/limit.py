@@ -1,11 +1,25 @@
-"""The class ``Limit``, which ``App.limit`` returns. Workers store it as a row of queue settings with ``shared``."""
+"""The classes ``Limit`` and ``Budget``. Workers store each as a row of queue settings with ``shared``."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypedDict
 
 from raftq.jobs.limits.outages import OutageDetector
 from raftq.wire.durations import Duration
+
+
+class Budget:
+    """An allowance in a unit such as tokens. :meth:`App.budget` returns it, and ``budgets=`` of a limit takes it."""
+
+    def __init__(self, path: str, unit: str, rates: Mapping[str, str]) -> None:
+        self.path = path
+        """The name of the budget for operators and plans, as in ``client.groups.configure(PATH, GROUP, rate=…)``."""
+        self.unit = unit
+        """What the budget counts."""
+        self._rates = rates
+
+    def __repr__(self) -> str:
+        return f"Budget({self.path!r})"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -18,6 +32,7 @@ class LimitOptions(TypedDict, total=False):
     burst: int | None
     pause_on: type[Exception] | tuple[type[Exception], ...]
     pause_for: Duration
+    budgets: Sequence[Budget]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -25,7 +40,9 @@ class LimitSpec:
     """What the code declares about a limit."""
 
     settings: Mapping[str, object]
-    outages: OutageDetector | None  # None without ``pause_on``
+    outages: OutageDetector
+    budgets: Sequence[Budget]
+    units: Sequence[str]  # of the budgets, without duplicates
 
 
 class Limit:
@@ -41,5 +58,12 @@ class Limit:
 
 
 def limit_spec(limit: Limit) -> LimitSpec:
-    """Return the settings and the outage detector of a limit."""
+    """Return the settings, the budgets and the outage detector of a limit."""
     return limit._spec  # noqa: SLF001 - other modules get the private field only here
+
+
+def settings_of(shared: Limit | Budget) -> dict[str, object]:
+    """Return the queue settings that the code declares for a limit or a budget."""
+    if isinstance(shared, Limit):
+        return dict(limit_spec(shared).settings)
+    return {"shared": True, "unit": shared.unit, **shared._rates}  # noqa: SLF001 - likewise

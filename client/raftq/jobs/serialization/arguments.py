@@ -160,8 +160,8 @@ class Arguments(Result):
     _scalar_types: dict[str, type]  # the parameters with a scalar type hint, for the fast path
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        self._signature = signature_of(function)
-        parameters = self._signature.parameters
+        self.signature = signature_of(function)
+        parameters = self.signature.parameters
         self._parameters = list(parameters.items())
         self._allowed_keys = set(parameters)
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
@@ -334,7 +334,7 @@ class Arguments(Result):
         if len(bound) == len(args) + len(kwargs) and bound.keys() == self._plain_names:
             return bound
         try:
-            return self._signature.bind(*args, **kwargs).arguments
+            return self.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise TypeError(f"{error}; expected one of: {', '.join(self._types)}") from None
 

@@ -10,6 +10,7 @@ The task can change after a completion was built, so the worker adapts the compl
 - If another client has cancelled the task, the worker calls ``release_cancelled``.
 """
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Final, Literal
 
@@ -19,6 +20,7 @@ from raftq.model.task_logs import Emit
 from raftq.model.tasks import Change, Delete, Modification, Target, Task, check_modification
 from raftq.safe_text.printable import printable, truncated
 from raftq.wire.diagnosis import MAX_SNOOZE_REASON_BYTES, Snoozed
+from raftq.wire.documents import MAX_COST
 from raftq.worker.calls.handlers import UNCHANGED, Contents, HandlerFunction
 from raftq.worker.exceptions import IncompatibleCode, ResultsRefused, Snooze
 from raftq.worker.outcomes.error_text import truncate
@@ -99,9 +101,7 @@ def done_with(result: object) -> Completion:
 
 def with_versions(operations: Operations, versions: dict[str, int]) -> Modification:
     """Return the operations with updated task versions. ``versions`` maps task ids to their new versions."""
-    parts = (
-        operations if isinstance(operations, Modification) else Modification(deletes=[operations])
-    )
+    parts = _as_modification(operations)
     changes = [
         replace(change, version=versions.get(change.id, change.version)) for change in parts.changes
     ]
@@ -110,6 +110,35 @@ def with_versions(operations: Operations, versions: dict[str, int]) -> Modificat
         for delete in parts.deletes
     ]
     return replace(parts, changes=changes, deletes=deletes)
+
+
+def with_cost(
+    operations: Operations, id_: str, charges: Iterable[Mapping[str, int]]
+) -> Modification:
+    """Return the operations with the sum of ``charges`` as the cost in the change or delete of the task ``id_``."""
+    cost: dict[str, int] = {}
+    for charge in charges:
+        for unit, amount in charge.items():
+            cost[unit] = min(cost.get(unit, 0) + amount, MAX_COST)
+    parts = _as_modification(operations)
+    changes = [
+        replace(change, cost=cost) if change.id == id_ else change for change in parts.changes
+    ]
+    deletes = [
+        _as_delete(delete)._replace(cost=cost) if delete.id == id_ else delete
+        for delete in parts.deletes
+    ]
+    return replace(parts, changes=changes, deletes=deletes)
+
+
+def _as_modification(operations: Operations) -> Modification:
+    return (
+        operations if isinstance(operations, Modification) else Modification(deletes=[operations])
+    )
+
+
+def _as_delete(delete: Task | Target | Delete) -> Delete:
+    return delete if isinstance(delete, Delete) else Delete(delete.id, delete.version)
 
 
 def _update_own_change(change: Change, version: int, unwritten: Contents, log: str) -> Change:
@@ -170,6 +199,7 @@ def postpone(task: Task, snooze: Snooze, emits: list[Emit], *, is_stopping: bool
             err=err,
             reason_code="incompatible",
             reset_claims=is_unstarted,
+            cost=dict.fromkeys(task.cost, 0),
         )
     return Completion(kind="released", modification=Modification(changes=[change], emits=emits))
 

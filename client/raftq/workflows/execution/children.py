@@ -40,6 +40,19 @@ from raftq.workflows.flow import ChildCall
 from raftq.workflows.machine import WorkflowMachine
 
 
+def add_cost(command: Command) -> bool:
+    """Estimate the cost of a new child, once. Return whether it can be inserted: an error of ``cost=`` fails it."""
+    call: ChildCall = command.action
+    if call.estimate is not None:
+        try:
+            call.insert.cost = call.estimate()
+        except Exception as error:  # noqa: BLE001 - the user's function can raise anything
+            command.refusal = store_error(error)
+        else:
+            command.action = call._replace(estimate=None)
+    return command.refusal is None
+
+
 def insert_of(
     command: Command, number: int, parent: Task, run: str, *, is_cancel_requested: bool
 ) -> Insert:

@@ -199,7 +199,7 @@ class EntryWriter:
             for number, command in enumerate(commands, self._machine.commands.count + 1)
             if command.kind in INSERTING_KINDS
             and conflicts.get(command, True)
-            and not command.refusal
+            and children.add_cost(command)
         }
 
     def _entry(

@@ -458,7 +458,7 @@ class Runner:
             # workflow.
             return False
         return all(
-            (command.kind in CHILD_KINDS and not command.resumes)
+            (command.kind in CHILD_KINDS and not command.resumes and children.add_cost(command))
             or (command.kind == "timer" and command.row.arguments > now_ms)
             for command in commands
         ) and all(self._only_waits(command, now_ms) for command in machine.commands.open.values())

@@ -8,6 +8,7 @@ import pytest_asyncio
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 from tests.support.client.recording_client import RecordingClient
+from tests.support.client.releases import TAKEOVER_S, fleet_in_memory
 
 import raftq
 from raftq import InvalidRequest, Overloaded, PermissionDenied
@@ -26,7 +27,7 @@ from raftq.worker.worker import control_of
 
 pytestmark = pytest.mark.asyncio
 
-LIMIT, REFUND = "/market/partner", "/market/refund"
+LIMIT, REFUND, TOKENS = "/market/partner", "/market/refund", "/market/tokens"
 PAID, SHIPPED = "/shop/raftq-topics/paid", "/shop/raftq-topics/shipped"
 
 
@@ -145,6 +146,73 @@ async def test_worker_keeps_uses_that_operator_has_set(client):
 async def test_worker_holds_function_until_its_limit_is_stored(client, cluster):
     cluster.fail_next("configure", Overloaded("too many settings"))
     assert REFUND in await start(client, code(rate="5/s"))
+
+
+def code_with_budget(rate):
+    app = raftq.App("/market")
+    budgets = [app.budget(name, unit="tokens", rate=rate) for name in ("tokens", "plan")]
+    app.job(name="refund", uses=app.limit("partner", budgets=budgets))(lambda: 0)
+    return app
+
+
+async def test_worker_with_only_stores_budgets_before_their_limit(client):
+    await control_of(code_with_budget("9/m").worker(client=client, only=["refund"])).on_start(
+        client
+    )
+    rows = await settings(client)
+    assert rows[TOKENS] == {"shared": True, "unit": "tokens", "rate": "9/m"}
+    assert rows[LIMIT] == {"shared": True, "budgets": [TOKENS, "/market/plan"]}
+
+
+async def test_code_without_budgets_removes_them_from_limit(client):
+    await start(client, code_with_budget("9/m"))
+    await start(client, code(rate="5/s"))
+    assert (await settings(client))[LIMIT] == {"shared": True, "rate": "5/s"}
+
+
+async def test_worker_holds_function_until_its_budget_is_stored(client, cluster):
+    cluster.fail_next("configure", Overloaded("too many settings"))
+    assert await start(client, code_with_budget("9/m")) == {TOKENS, LIMIT, REFUND}
+
+
+async def test_worker_keeps_operators_budgets_and_logs_command(client, caplog):
+    await start(client, code_with_budget("9/m"))
+    await client.configure(LIMIT, budgets=[TOKENS])
+    await start(client, code_with_budget("8/m"))
+    assert f"raftq queues set {LIMIT} --budgets {TOKENS},/market/plan" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        Settings(pattern=REFUND, uses=LIMIT),
+        Settings(pattern=LIMIT, shared=True, budgets=[TOKENS, "/market/plan"]),
+    ],
+)
+async def test_worker_leaves_budgets_alone_that_it_may_not_read(client, monkeypatch, row):
+    async def readable():
+        return [row]
+
+    await start(client, code_with_budget("9/m"))
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "settings", readable)
+        assert await start(client, code_with_budget("8/m")) == set()
+    assert (await settings(client))[TOKENS]["rate"] == "9/m"
+
+
+async def test_rollback_restores_rate_of_budget():
+    async with fleet_in_memory() as fleet:
+        for rate in ("30000/m", "300/m", "30000/m"):
+            process = await fleet.start(code_with_budget(rate))
+            await asyncio.sleep(TAKEOVER_S)
+            assert (await settings(fleet.client))[TOKENS]["rate"] == rate
+            await process.stop()
+
+
+async def test_worker_with_budget_says_that_cluster_is_not_upgraded():
+    async with fleet_in_memory(log_format=2) as fleet:
+        with pytest.raises(InvalidRequest, match=f"too old for the budget {TOKENS}: upgrade"):
+            await start(fleet.client, code_with_budget("9/m"))
 
 
 async def test_worker_without_access_to_records_keeps_limit_of_other_app(client, cluster):
