@@ -57,6 +57,8 @@ export class RetryError extends Error {
 /**
  * Runs the job again after `delayMs`, without a failure. `scope` also holds back other jobs, for up to a day: those of
  * its `group` or `queue`, all that use its shared `limit`, or with `limit_group` only those of them in its group.
+ * These two refund the job's `cost`, unless it has charged something. A job that snoozes the limit again, although
+ * another job of its worker has succeeded since, holds back only itself.
  */
 export class Snooze extends Error {
   override name = "Snooze";

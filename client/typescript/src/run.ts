@@ -8,11 +8,12 @@ import { retryDelayMs } from "./backoff.ts";
 import { serial } from "./batch.ts";
 import { hasCode, RaftqError, Reject, RetryError, Snooze } from "./errors.ts";
 import { snapshot, stringify } from "./json.ts";
+import { addCost, type Refusals, refundOf } from "./limits.ts";
 import { postponingOtherRejections } from "./rejections.ts";
 import { AttemptLog, errorText, snoozeReason } from "./text.ts";
 import { sleep, wholeMs } from "./time.ts";
 import { uploadTimeMs } from "./transport.ts";
-import type { Handler, RunningJob, WorkOptions } from "./types.ts";
+import type { Cost, Handler, RunningJob, WorkOptions } from "./types.ts";
 import type * as wire from "./wire.ts";
 
 const MAX_ATTEMPT = 2 ** 31 - 1; // the highest `attempt` that a node accepts
@@ -37,6 +38,7 @@ class NoRoomError extends RetryError {}
 export interface Services {
   handler: Handler;
   options: WorkOptions;
+  refusals: Refusals;
   modify(request: wire.ModifyRequest, bytes?: number): Promise<wire.ModifyReply>;
   renew(task: wire.Target, leaseMs?: number): Promise<wire.RenewReply>;
   inUploadTurn(upload: () => Promise<void>): Promise<void>;
@@ -62,6 +64,7 @@ export class Run {
   readonly #output = { unsent: [] as Value[], offset: 0, bytes: 0, error: undefined as unknown };
   #lastProgressText?: string; // as JSON, because the handler can change `lastProgress` in place
   #progress?: Value & { isStored?: boolean };
+  #cost?: Cost; // replaces the task's estimate when the run ends
   #phase: "handling" | "flushing" | "committing" = "handling";
   #isLost = false;
 
@@ -77,6 +80,7 @@ export class Run {
   async execute(onHandled: () => void, previous?: Promise<void>, isAlone?: () => boolean): Promise<void> {
     await previous;
     const unstarted = await this.#beforeStart(isAlone);
+    if (unstarted) this.#cost = refundOf(this.#task.cost);
     const run = async () => {
       const outcome = unstarted ?? (await this.#callHandler());
       onHandled();
@@ -134,26 +138,39 @@ export class Run {
   }
 
   async #callHandler(): Promise<Outcome> {
-    const { handler } = this.#services;
+    const { handler, refusals } = this.#services;
     const { timeoutMs = 0 } = this.#services.options;
     const { signal } = this.#controller;
     const args = this.#task.value;
     const timedOut = `timed out after ${timeoutMs / 1_000} s`;
+    const beganAt = refusals.noteStart();
     try {
       if (typeof args !== "object" || !args || Array.isArray(args))
         throw new Reject("the job's value is not a JSON object");
       if (timeoutMs) this.#setTimer("timeout", timeoutMs, () => this.#timeOut(timedOut));
       const result = await Promise.race([handler(args, this.#runningJob()), this.#abandoned.promise]);
       signal.throwIfAborted();
+      refusals.noteSuccess(this.#task.id, beganAt);
       try {
         return { result: snapshot(result) };
       } catch (cause) {
         return this.#withoutResult(cause);
       }
     } catch (error) {
-      if (!signal.aborted) return { error };
+      if (!signal.aborted) return { error: error instanceof Snooze ? this.#afterSnooze(error) : error };
       return hasCode(signal.reason, "timed_out") ? { error: new RetryError(timedOut), code: "timed_out" } : RELEASE;
     }
+  }
+
+  /** Refunds a call that the API has refused, unless the job has charged something. Returns the snooze to commit. */
+  #afterSnooze(snooze: Snooze): Snooze {
+    if (snooze.scope === "limit" || snooze.scope === "limit_group") this.#cost ??= refundOf(this.#task.cost);
+    return snooze.scope === "limit" ? this.#services.refusals.narrowed(this.#task.id, snooze) : snooze;
+  }
+
+  #charge(cost: Cost): void {
+    if (this.#phase !== "handling") throw new Error("the job has ended, so it cannot charge any more");
+    this.#cost = addCost(this.#cost, cost);
   }
 
   #timeOut(detail: string): void {
@@ -182,6 +199,7 @@ export class Run {
       signal: this.#controller.signal,
       progress: (value) => this.#setProgress(snapshot(value)),
       emit: (chunk) => this.#emit(snapshot(chunk)),
+      charge: (cost) => this.#charge(cost),
       log: (message, level = "INFO") => this.#log.add(message, level),
     };
   }
@@ -321,6 +339,10 @@ export class Run {
         } else if (hasCode(error, "dependency") && !cancelled) {
           await this.#renew(); // tells a cancelled job from a lost one
           if (!this.#task.cancelled) this.#lose();
+        } else if (hasCode(error, "invalid", "bad_request") && this.#cost) {
+          // The outcome matters more than the cost, which a cluster refuses until it is upgraded.
+          this.#warn(`is committed again without its cost: ${error}`);
+          this.#cost = undefined;
         } else if (hasCode(error, "too_large", "invalid", "bad_request") && !isFallback) {
           return this.#commit("result" in outcome ? this.#withoutResult(error) : unstorable(error), true);
         } else throw error;
@@ -351,7 +373,7 @@ export class Run {
 
   #modification(outcome: Outcome): wire.ModifyRequest {
     const { id, version, claims, attempt = 0 } = this.#task;
-    const target = { id, version, log: this.#log.text() };
+    const target = { id, version, log: this.#log.text(), cost: this.#cost };
     if ("result" in outcome) return { completions: [{ ...target, result: outcome.result.value }] };
     if ("change" in outcome) return { changes: [{ ...target, ...outcome.change }] };
 

@@ -35,6 +35,9 @@ export interface CallOptions {
 
 export type Key = string | number | bigint;
 
+/** Whole amounts of up to four units that budgets count, such as `{ tokens: 1200 }`. */
+export type Cost = Record<string, number>;
+
 export interface RunOptions {
   /** A 32-bit integer. Higher values run first, unless the function has another `order`. Default: 0. */
   priority?: number | undefined;
@@ -64,9 +67,11 @@ export interface EnqueueOptions extends RunOptions {
    */
   after?: string[] | undefined;
   afterNeeds?: wire.Insert["after_needs"];
+  /** The estimate that each start charges to the budgets of the function's shared limit. A missing unit counts as 1. */
+  cost?: Cost | undefined;
 }
 
-export interface StartOptions extends Omit<EnqueueOptions, "id"> {
+export interface StartOptions extends Omit<EnqueueOptions, "id" | "cost"> {
   ifKeyExists?: "keep" | "replace" | undefined;
 }
 
@@ -131,6 +136,8 @@ export interface RunningJob {
   progress(value: unknown): void;
   /** Appends JSON to the job's stream, up to 16 MiB per attempt. The job succeeds only if every chunk is stored. */
   emit(chunk: unknown): void;
+  /** Reports the real cost of this run. Calls add up, and replace the estimate of their units, however the run ends. */
+  charge(cost: Cost): void;
   /** Adds up to 500 characters to the attempt's log in the job history, which keeps the last 4 KiB. */
   log(message: string, level?: LogLevel): void;
 }

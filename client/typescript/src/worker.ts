@@ -10,6 +10,7 @@ import { setImmediate } from "node:timers/promises";
 import { checkBackoff } from "./backoff.ts";
 import { batched, serial } from "./batch.ts";
 import { hasCode, RaftqError } from "./errors.ts";
+import { Refusals } from "./limits.ts";
 import { checkOptions, WORK } from "./options.ts";
 import { randomId } from "./random.ts";
 import { Run, type Services } from "./run.ts";
@@ -67,6 +68,7 @@ export class Worker {
     this.#services = {
       handler,
       options: this.#options,
+      refusals: new Refusals(),
       modify: (part, bytes = 0) => (bytes > MAX_BATCHED_BYTES ? modify([part]) : modifyInBatch(part)),
       renew: (task, leaseMs) => (leaseMs ? renew([task], leaseMs) : renewInBatch(task)),
       inUploadTurn: serial(),

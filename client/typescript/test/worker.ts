@@ -45,6 +45,30 @@ export function workerTests(port: number): void {
     assert.deepEqual([attempt, ids.size, error!.includes("hunter2")], [20, 1, false]);
   });
 
+  test("the charges of a run replace its estimate, and a snooze of the limit refunds it", async () => {
+    const [budget, limit, queue] = [newQueue(), newQueue(), newQueue()];
+    const configure = (pattern: string, settings: object) =>
+      client.request("POST", "/v1/configure", { pattern, ...settings });
+    await configure(budget, { shared: true, unit: "tokens", rate: "100/h" });
+    await configure(limit, { shared: true, budgets: [budget] });
+    await configure(queue, { uses: limit });
+    const job = await client.enqueue(queue, {}, { cost: { tokens: 1_000_000 }, ...kept });
+    assert.deepEqual((await taskOf(job)).cost, { tokens: 1_000_000 });
+    let runs = 0;
+    // Each run starts only if the one before it has corrected its estimate.
+    startWorker(client, queue, (_, { charge }) => {
+      if (++runs === 1) throw new Snooze(1, { scope: "limit" });
+      charge({ tokens: 10 });
+      if (runs === 2) throw new Error("failed");
+      if (runs === 3) return runs;
+      charge({ tokens: 1_000 });
+    });
+    assert.equal(await job.result(), 3);
+    await (await client.enqueue(queue, {}, kept)).result();
+    await client.enqueue(queue, {});
+    assert.deepEqual((await client.claim({ queues: [queue] })).tasks, []);
+  });
+
   test("backoff can be longer than an hour, or a list whose last delay repeats", async () => {
     const day = 86_400_000;
     const cases = [

@@ -104,7 +104,7 @@ def test_inline_checks_charges_and_ignores_budget():
     ask = support.job(lambda amounts: raftq.current_job().charge(**amounts), attempts=1)
     with support.app.inline():
         ask.enqueue({"tokens": 10**6})
-        with pytest.raises(TypeError, match="gives token, but the budgets .* count tokens"):
+        with pytest.raises(TypeError, match=r"gives token, but the budgets .* count tokens"):
             ask.enqueue({"token": 1})
 
 
@@ -282,7 +282,7 @@ async def estimate_async(_prompt): ...
         (lambda shop: shop.job(one, uses=None), "it needs uses="),
         (lambda shop: shop.job(one, uses=shop.app.limit("a")), "a limit that has budgets="),
         (lambda shop: shop.job(one, cost={"tokens": 1}), "cost= is a function"),
-        (lambda shop: shop.job(one, cost=lambda: {}), "takes the job's arguments"),
+        (lambda shop: shop.job(one, cost=lambda: {"tokens": 1}), "takes the job's arguments"),
         (lambda shop: shop.job(one, cost=estimate_async), "not an async def"),
         (lambda shop: shop.job(one, schedule="1h"), "which a node enqueues"),
         (lambda shop: shop.job(one, on="/support/raftq-topics/a"), "which a node enqueues"),
