@@ -48,7 +48,7 @@ export function workerTests(port: number): void {
   test("the charges of a run replace its estimate, and a snooze of the limit refunds it", async () => {
     const [budget, limit, queue] = [newQueue(), newQueue(), newQueue()];
     const configure = (pattern: string, settings: object) =>
-      client.request("POST", "/v1/configure", { pattern, ...settings });
+      client.request("PUT", "/v1/settings", { pattern, ...settings });
     await configure(budget, { shared: true, unit: "tokens", rate: "100/h" });
     await configure(limit, { shared: true, budgets: [budget] });
     await configure(queue, { uses: limit });

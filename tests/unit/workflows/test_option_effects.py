@@ -41,6 +41,7 @@ LIMITS = {
     "order": "fifo",
 }
 PARTNER = raftq.App("/shop").limit("partner")
+LLM = raftq.App("/shop").limit("llm", budgets=[raftq.App("/shop").budget("tokens", unit="tokens")])
 
 
 def undo(_result): ...
@@ -68,6 +69,7 @@ TABLE = [
     *[("@app.job", name, RETRIES[name], RUNS, RETRY_EFFECTS[name]) for name in RETRIES],
     *[("@app.job", name, LIMITS[name], {*QUEUED, "external"}, is_set(name)) for name in LIMITS],
     ("@app.job", "uses", PARTNER, {*QUEUED, "external"}, lambda case: case.app.client.settings()[-1].uses),
+    ("@app.job", "cost", lambda _item: {"tokens": 7}, {*ENQUEUES, "external"}, is_stored("cost", {"tokens": 7})),
     ("@app.job", "timezone", "Asia/Tokyo", {"schedule"}, lambda case: case.runs),
     ("@app.job", "external", True, {*QUEUED, "external"}, lambda case: case.task() and not case.runs),
     ("@app.job", "pool", "gpu", QUEUED, lambda case: case.runs),
@@ -129,6 +131,7 @@ class Case:
         own = self._options["@app.job"] | ({"external": True} if self._way == "external" else {})
         defaults = {"keep": "1d"} | ({} if "external" in own else {"attempts": 2, "backoff": 0})
         defaults |= {"rate": "9/s"} if self._name == "burst" else {}
+        defaults |= {"uses": LLM} if self._name == "cost" else {}
         if self._way == "schedule":
             defaults["schedule"] = "1 9 * * *" if self._name == "timezone" else "1 0 * * *"
         work = self.app.job(name="work", **defaults | own)(self._work)
@@ -212,7 +215,9 @@ def test_option_takes_effect_or_raises(row, way, monkeypatch):
             case.run(jobs)
             assert has_effect(case)
         else:
-            named = {"burst": "rate", "max_delay": "replace"}.get(name, name)  # which it needs
+            named = {"burst": "rate", "max_delay": "replace", "cost": "(cost|uses)"}.get(
+                name, name
+            )  # which it needs
             with pytest.raises((TypeError, raftq.MisuseError), match=f"{named}="):
                 case.run(jobs)
 
