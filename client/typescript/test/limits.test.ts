@@ -6,7 +6,11 @@ import { addCost, Refusals } from "../src/limits.ts";
 const snooze = new Snooze(60_000, { scope: "limit", reason: "HTTP 429" });
 
 test("addCost adds the amounts of each unit, and refuses what a node would", () => {
-  assert.deepEqual(addCost({ input: 1, output: 2 }, { input: 3, constructor: 4 }), { input: 4, output: 2, constructor: 4 });
+  assert.deepEqual(addCost({ input: 1, output: 2 }, { input: 3, constructor: 4 }), {
+    input: 4,
+    output: 2,
+    constructor: 4,
+  });
   const invalid = [7, { Tokens: 1 }, { a: 0.5 }, { a: -1 }, { a: undefined }, { a: 1, b: 1, c: 1, d: 1, e: 1 }];
   for (const cost of invalid) assert.throws(() => addCost(undefined, cost as never), /unit|integer/);
 });

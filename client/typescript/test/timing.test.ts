@@ -7,6 +7,7 @@ import type { AddressInfo } from "node:net";
 import { test, type TestContext } from "node:test";
 import { serial } from "../src/batch.ts";
 import { Client, type Handler, RaftqError, type wire } from "../src/index.ts";
+import { Refusals } from "../src/limits.ts";
 import { Run, type Services } from "../src/run.ts";
 import { sleep } from "../src/time.ts";
 import { Transport } from "../src/transport.ts";
@@ -27,6 +28,7 @@ function start(
   const services: Services = {
     handler,
     options: {},
+    refusals: new Refusals(),
     inUploadTurn,
     warn() {},
     onStuck() {},
@@ -90,6 +92,7 @@ async function runClaimed(claimMs: number, leftMs: number, fate: "held" | "lost"
   const services: Services = {
     handler: () => void events.push("start"),
     options: {},
+    refusals: new Refusals(),
     inUploadTurn: serial(),
     warn() {},
     onStuck() {},
