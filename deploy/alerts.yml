@@ -212,6 +212,14 @@ groups:
           summary: "Old and new code of {{ $labels.queue }} keep running side by side"
           description: The limits, schedules and subscriptions of the newer code apply. `raftq check` names a worker of each.
 
+      - alert: RaftqPlansUnused
+        expr: max by (cluster, queue) (raftq:problems{kind="plans_unused"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The plans of {{ $labels.queue }} have no effect"
+          description: Nothing uses this limit or budget. If it was renamed, set the plans for the new name.
+
       - alert: RaftqSubscriberStuck
         expr: max by (cluster, queue) (raftq:problems{kind=~"topic_blocked|subscription_unused"}) > 0
         for: 2m

@@ -129,6 +129,7 @@ BUDGETS: Final = Feature(
 )
 LONG_RATES: Final = Feature(3, "A rate can have up to 12 digits.", ("long rate",))
 PRIORITY_IN_LIMITS: Final = Feature(3, "A shared limit starts the highest priority first.")
+NAMES_CAUSES: Final = Feature(3, "Diagnostics name the job that has snoozed a shared limit.")
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -156,6 +157,7 @@ FEATURES: Final[Sequence[Feature]] = (
     RETRY_POLICY,
     UNDO,
     REMEMBERS_TOKENS,
+    NAMES_CAUSES,
     BUDGETS,
     LONG_RATES,
     PRIORITY_IN_LIMITS,

@@ -1,26 +1,33 @@
-"""Explain why a queue or a shared limit is not faster. The CLI and the dashboard show the answer unchanged.
+"""Explain why a queue, a shared limit or a budget is not faster. The CLI and the dashboard show the answer unchanged.
 
 The answer is the reason why the ready tasks wait (``waiting_reasons``), with one addition. A rate limit holds tasks
 back only between two tokens, so it also counts as the cause while most of it is achieved.
 
-A client that may read a limit sees its totals. Only the members that it may read are named.
+A client that may read a limit or a budget sees its totals. Only the members that it may read are named.
 """
 
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
 from raftq.safe_text.command_line import command_line
-from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, Reason
+from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, BudgetUse, Reason
 from raftq.wire.durations import format_duration
 from raftq.wire.events import RATE_WINDOW_S
 from raftq.wire.names import is_topic, role_of
 from raftq_cluster.apis.diagnostics import waiting_reasons as reasons
+from raftq_cluster.apis.diagnostics.limit_users import LimitUsers
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.core.handlers.jobs import retries
 from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, QueueStats
 from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.core.queries import AllSettings, Groups, QueueSettings, Time
+from raftq_cluster.core.queries import (
+    AllSettings,
+    Groups,
+    LimitRow,
+    QueueSettings,
+    SharedLimits,
+    Time,
+)
 from raftq_cluster.core.tables.claim_order.rates import parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.service.api import ServiceApi
@@ -33,7 +40,8 @@ NO_TASKS: Final = "it has no tasks"
 async def find_bottlenecks(service: ServiceApi, request: BottlenecksRequest) -> list[Bottleneck]:
     """Return up to ``request.limit + 1`` answers, sorted by name. Leave out what the client may not read."""
     node = service.with_permissions(READ, EVERYWHERE)
-    finder = _Finder(service, await read(node, AllSettings()), await read(node, Time()))
+    settings, limits = await read(node, AllSettings()), await read(node, SharedLimits())
+    finder = _Finder(service, settings, limits, await read(node, Time()))
     prefixes = tuple(request.prefix) or ("",)
     names = request.exact or [name for name in finder.limits if name.startswith(prefixes)]
     found = list[Bottleneck]()
@@ -47,25 +55,28 @@ async def find_bottlenecks(service: ServiceApi, request: BottlenecksRequest) -> 
 class _Finder:
     """Answers one request of one client."""
 
-    def __init__(self, service: ServiceApi, settings: Sequence[SettingsRow], now_ms: int) -> None:
+    def __init__(
+        self,
+        service: ServiceApi,
+        settings: Sequence[SettingsRow],
+        limits: Sequence[LimitRow],
+        now_ms: int,
+    ) -> None:
         self._service = service
         self._node = service.with_permissions(READ, EVERYWHERE)
         self._statistics = self._node.events().statistics()
         self._now_ms = now_ms
-        self.limits = {row.pattern: row for row in settings if row.shared}
+        self.limits = {row.settings.pattern: row for row in limits}
         self._uses = {row.pattern: row.uses for row in settings if row.uses}
-        self._members = defaultdict[str, list[str]](list)
-        for name, limit in self._uses.items():
-            self._members[limit].append(name)
+        self._users = LimitUsers(settings)
 
     async def answer(self, name: str) -> Bottleneck:
-        # Tasks that are put under a limit's own name use that limit too.
-        names = [name, *self._members[name]]
+        names = self._users.queues(name)
         queues = await queue_stats(self._node, *names)
         readable = [name for name in names if await self._service.allows(READ, name)]
         waiting = [queue for queue in queues if queue.ready]
-        if name in self.limits:
-            reason = await self._of_limit(self.limits[name], waiting, readable)
+        if limit := self.limits.get(name):
+            reason = await self._of_limit(limit.settings, waiting, readable)
         else:
             reason = await self._of_queue(waiting[0]) if waiting else None
         reason = reason or _idle_reason(queues)
@@ -74,7 +85,7 @@ class _Finder:
             name=name,
             shared=name in self.limits,
             uses=self._uses.get(name, ""),
-            members=readable[1:],
+            members=[member for member in self._users.members(name) if member in readable],
             ready=sum(queue.ready for queue in queues),
             running=sum((queue.batch_size and queue.running) or queue.claimed for queue in queues),
             started_per_s=self._statistics.started_per_s(names),
@@ -82,20 +93,26 @@ class _Finder:
             text=reason.text,
             do=reason.do,
             retries=_retry_policy(settings),
+            budgets=limit.settings.budget_names if limit else [],
+            budget=_use_of(limit, self._now_ms) if limit else None,
         )
 
     async def _of_limit(
         self, limit: SettingsRow, waiting: Sequence[QueueStats], readable: Sequence[str]
     ) -> Reason | None:
-        """Return what binds the whole limit, or else what holds up its member with the largest backlog."""
+        """Return what binds a whole limit or budget, or else what holds up its member with the largest backlog."""
         name = limit.pattern
         if limit.paused:
             wait = LimitWait(name, "paused", pause=Pause(name, None, False, 0, ""))
-            return reasons.shared_reason(wait, self._now_ms, is_readable=True)
+            return reasons.shared_reason(wait, self._now_ms, [name])
         if not waiting:
             return None
-        if bound := waiting[0].limit_wait or self._reached_rate_of(name):
-            return reasons.shared_reason(bound, self._now_ms, is_readable=True)
+        # All queues of a limit wait for the same thing. Those of a budget can belong to different limits.
+        for queue in waiting:
+            bound = queue.limit_wait or self._reached_rate_of(name)
+            if bound and (bound.limit == name or not limit.unit):
+                shown = {name} | await reasons.readable_in(self._service, queue)
+                return reasons.shared_reason(bound, self._now_ms, shown)
         visible = [queue for queue in waiting if queue.name in readable]
         if not visible:
             return Reason(code="hidden", text="its tasks wait in queues that you may not read")
@@ -109,9 +126,10 @@ class _Finder:
         groups = (
             await read(service, Groups(queue.name)) if 2 * queue.claimable < queue.ready else []
         )
-        is_readable = await reasons.may_read_limit(service, queue)
         group = next(iter(groups), GroupStats(""))
-        if pause := reasons.pause_of(queue, group, now_ms, is_readable=is_readable):
+        queue = queue._replace(limit_wait=queue.limit_wait or self._reached_rate_of(queue.uses))
+        readable = await reasons.readable_in(service, queue, group)
+        if pause := reasons.pause_of(queue, group, now_ms, readable):
             return pause
         workers = await reasons.worker_reason(service, queue, now_ms)
         if workers.code == "no_worker":  # even if other members use up a shared limit
@@ -120,12 +138,14 @@ class _Finder:
             workers.text = f"all slots are busy: {workers.text}"
         if queue.rate and self._is_reached(queue.rate, [queue.name]):
             return reasons.rate_reason(queue)
-        queue = queue._replace(limit_wait=queue.limit_wait or self._reached_rate_of(queue.uses))
-        return reasons.limit_of(queue, group, now_ms, is_readable=is_readable) or workers
+        return reasons.limit_of(queue, group, now_ms, readable) or workers
 
     def _reached_rate_of(self, name: str | None) -> LimitWait | None:
-        limit = self.limits.get(name or "")
-        if limit and limit.rate and self._is_reached(limit.rate, self._members[limit.pattern]):
+        row = self.limits.get(name or "")
+        if row is None or row.settings.unit:  # a budget's rate does not count starts
+            return None
+        limit = row.settings
+        if limit.rate and self._is_reached(limit.rate, self._users.members(limit.pattern)):
             return LimitWait(limit.pattern, "rate", limit.rate)
         return None
 
@@ -134,6 +154,35 @@ class _Finder:
         started_per_s = self._statistics.started_per_s(queues) or 0
         # One start would exceed a rate that allows none in most windows.
         return allowed_per_s * RATE_WINDOW_S >= 1 and started_per_s >= REACHED * allowed_per_s
+
+
+def _use_of(limit: LimitRow, now_ms: int) -> BudgetUse | None:
+    row, balance = limit.settings, limit.balance
+    if not row.unit:
+        return None
+    parts = []
+    if balance:
+        left = f"{balance.available:,} available"
+        if balance.available < 0:
+            repaid_in = format_duration(balance.repaid_at - now_ms)
+            left = f"{-balance.available:,} owed, which is repaid in {repaid_in}"
+        parts.append(f"{_rate_text(balance.rate, row.unit)}: {left}")
+    if row.rate_per_group:
+        parts.append(f"{_rate_text(row.rate_per_group, row.unit)} for each group")
+    if limit.plans:
+        parts.append(f"groups with a plan: {limit.plans:,}")
+    return BudgetUse(
+        unit=row.unit,
+        rate=row.rate,
+        available=balance.available if balance else None,
+        repaid_at=balance.repaid_at if balance else 0,
+        text="; ".join(parts) or f"it has no rate, so it allows any number of {row.unit}",
+    )
+
+
+def _rate_text(rate: str, unit: str) -> str:
+    count, period = rate.split("/")
+    return f"{int(count):,} {unit}/{period}"
 
 
 def _retry_policy(settings: SettingsRow) -> str:

@@ -7,8 +7,8 @@ node also writes an empty entry, to test whether the log still commits.
 ``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, full memory and disks from
 ``capacity_problems``, failing tasks from ``task_problems``, and stuck workflows from ``workflow_problems`` and
 ``held_slots``. ``stalled_workers`` finds hung tasks, and ``outcome_problems`` finds work that does not get done for any
-other reason. ``limit_problems`` examines shared limits, and ``deploy_problems`` blocked rollbacks. The rest of this
-module finds the problems of queues.
+other reason. ``limit_problems`` examines shared limits and budgets, and ``deploy_problems`` blocked rollbacks. The rest
+of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -25,7 +25,7 @@ from raftq_cluster.apis.diagnostics import stalled_workers
 from raftq_cluster.apis.diagnostics.capacity_problems import capacity_problems
 from raftq_cluster.apis.diagnostics.deploy_problems import deploy_problems
 from raftq_cluster.apis.diagnostics.held_slots import held_slot_problems
-from raftq_cluster.apis.diagnostics.limit_problems import limit_problems
+from raftq_cluster.apis.diagnostics.limit_problems import limit_problems, unused_plan_problems
 from raftq_cluster.apis.diagnostics.local_reads import read
 from raftq_cluster.apis.diagnostics.node_problems import commit_problems, node_problems
 from raftq_cluster.apis.diagnostics.outcome_problems import outcome_problems
@@ -106,6 +106,7 @@ async def find_problems(
         *await stalled_workers.worker_stalls(service, claimable, now_ms),
         *await stalled_workers.limit_stalls(service, active, now_ms),
         *await limit_problems(service, queues, now_ms),
+        *await unused_plan_problems(service, only),
         *stuck,
         *of_topics,
         *await deploy_problems(service, now_ms, only),

@@ -17,8 +17,9 @@ One possible reason is that the queue has lost its workers. A queue counts as *u
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Container, Hashable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final
 
 from msgspec import MsgspecError, json
@@ -45,7 +46,16 @@ from raftq_cluster.core.field_types import (
     is_suspended,
     reason_code_of,
 )
-from raftq_cluster.core.outcomes import GroupStats, LimitWait, Pause, Plan, QueueStats, TaskRow
+from raftq_cluster.core.outcomes import (
+    Balance,
+    Cause,
+    GroupStats,
+    LimitWait,
+    Pause,
+    Plan,
+    QueueStats,
+    TaskRow,
+)
 from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import Groups, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
@@ -141,13 +151,13 @@ async def _reason_of(service: ServiceApi, task: TaskRow, now_ms: int, depth: int
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
     (group,) = await read(service, Groups(task.queue, group=task.group))
-    is_readable = await may_read_limit(service, queue)
+    readable = await readable_in(service, queue, group)
     # Check the limits only for a task that has not started. A workflow that resumes after a wait is exempt from them.
     if is_started(task.optional):
         limit = _own_pause(queue, group, now_ms)
     else:
-        limit = pause_of(queue, group, now_ms, is_readable=is_readable)
-        limit = limit or limit_of(queue, group, now_ms, is_readable=is_readable)
+        limit = pause_of(queue, group, now_ms, readable)
+        limit = limit or limit_of(queue, group, now_ms, readable)
     return limit or await worker_reason(service, queue, now_ms)
 
 
@@ -288,7 +298,7 @@ async def group_documents(
     """Return the response documents for some groups of a queue, each with the pause or limit that blocks it."""
     now_ms = await read(service, Time())
     queues = await queue_stats(service, name)
-    is_readable = all([await may_read_limit(service, queue) for queue in queues])
+    readable = await readable_in(service, *queues, *rows)
     documents = []
     for row in rows:
         document = Group(
@@ -304,14 +314,14 @@ async def group_documents(
             document.rate = row.plan.rate
         reason = row.pause and _pause_reason(row.pause, now_ms)
         for queue in queues:  # runs once, or not at all if the queue is empty
-            reason = pause_of(queue, row, now_ms, is_readable=is_readable)
+            reason = pause_of(queue, row, now_ms, readable)
             # Check the limits only if they apply to some of the group's ready tasks. Workflows that resume after a wait
             # (counted in ``row.woken``) are exempt from limits.
             if row.ready > row.woken:
                 reason = (
                     reason
                     or _blocking_group_limit(queue, row, now_ms)
-                    or limit_of(queue, row, now_ms, is_readable=is_readable)
+                    or limit_of(queue, row, now_ms, readable)
                 )
         if reason:
             document.code = reason.code
@@ -326,42 +336,75 @@ def is_on_hold(queue: QueueStats) -> bool:
     return queue.paused or (queue.limit_wait is not None and queue.limit_wait.pause is not None)
 
 
-async def may_read_limit(service: ServiceApi, queue: QueueStats) -> bool:
-    """Return whether the client may read the shared limit of a queue."""
-    return queue.uses is not None and await service.allows(READ, queue.uses)
+async def readable_in(service: ServiceApi, *rows: QueueStats | GroupStats) -> set[str]:
+    """Return the limits, budgets and queues that hold back these rows, as far as the client may read them."""
+    waits = [row.limit_wait for row in rows if row.limit_wait]
+    names = {wait.limit for wait in waits} | {wait.cause.queue for wait in waits if wait.cause}
+    return {name for name in names if await service.allows(READ, name)}
 
 
 def pause_of(
-    queue: QueueStats, group: GroupStats, now_ms: int, *, is_readable: bool
+    queue: QueueStats, group: GroupStats, now_ms: int, readable: Container[str]
 ) -> Reason | None:
     """Return a ``Reason`` if a group is paused or snoozed, in its queue or in the queue's shared limit."""
     waits = [wait for wait in (queue.limit_wait, group.limit_wait) if wait and wait.pause]
-    shared = shared_reason(waits[0], now_ms, is_readable=is_readable) if waits else None
+    shared = shared_reason(waits[0], now_ms, readable) if waits else None
     return _own_pause(queue, group, now_ms) or shared
 
 
 def limit_of(
-    queue: QueueStats, group: GroupStats, now_ms: int, *, is_readable: bool
+    queue: QueueStats, group: GroupStats, now_ms: int, readable: Container[str]
 ) -> Reason | None:
-    """Return a ``Reason`` if a setting of the queue or of its shared limit lets no task of a group start."""
-    wait = queue.limit_wait or group.limit_wait
-    shared = wait and shared_reason(wait, now_ms, is_readable=is_readable)
+    """Return a ``Reason`` if a setting of the queue, its shared limit or a budget lets no task of a group start."""
+    waits = filter(None, (queue.limit_wait, group.limit_wait))
+    wait = max(waits, key=attrgetter("until"), default=None)
+    shared = wait and shared_reason(wait, now_ms, readable)
     return _blocking_limit(queue, now_ms) or _blocking_group_limit(queue, group, now_ms) or shared
 
 
-def shared_reason(wait: LimitWait, now_ms: int, *, is_readable: bool) -> Reason:
-    """Describe how a shared limit holds tasks back. Leave out its values and reasons unless it ``is_readable``."""
+def shared_reason(wait: LimitWait, now_ms: int, readable: Container[str]) -> Reason:
+    """Describe how a shared limit or a budget holds tasks back.
+
+    Leave out its values and reasons unless it is ``readable``, and the task that is the cause unless its queue is.
+    """
+    is_readable = wait.limit in readable
+    cause = wait.cause if wait.cause and wait.cause.queue in readable else None
+    if wait.balance is not None:
+        return _debt_reason(wait, wait.balance if is_readable else None, cause, now_ms)
     subject = f"the shared limit {wait.limit}"
     if wait.pause is not None:
         pause = wait.pause if is_readable else wait.pause._replace(reason="")
         within = "" if pause.group is None else f"{group_text(pause.group)} of "
-        return _pause_reason(pause, now_ms, within + subject)
+        return _pause_reason(pause, now_ms, within + subject, cause)
     value = f" of {wait.value}" if is_readable else ""
     whose = "" if wait.group is None else f" for {group_text(wait.group)}"
     option = f"--{wait.setting.replace('_', '-')} NUMBER{'/s' * wait.setting.startswith('rate')}"
     do = f"to raise the limit: {settings_command('set', wait.limit, option)}"
     text = f"{subject} has reached its {wait.setting}{value}{whose}"
     return Reason(code=wait.setting, text=text, do=do)
+
+
+def _debt_reason(
+    wait: LimitWait, balance: Balance | None, cause: Cause | None, now_ms: int
+) -> Reason:
+    text, option = f"the budget {wait.limit} is overdrawn", "--rate NUMBER/m"
+    if wait.group is not None:
+        text = f"{group_text(wait.group)} has overdrawn the budget {wait.limit}"
+        option = f"--group {quoted(wait.group)} {option}"
+    if balance:
+        text += f" by {-balance.available:,} {balance.unit} (its rate is {balance.rate})"
+    if cause:
+        text += f", above all because of {_job_text(cause)}"
+    text += f"; the next claim is allowed in {format_duration(wait.until - now_ms)}"
+    do = (
+        f"to change the rate, which cancels the debt: {settings_command('set', wait.limit, option)}"
+    )
+    task = cause.id if cause else ""
+    return Reason(code=wait.setting, text=text, do=do, until=wait.until, task=task)
+
+
+def _job_text(cause: Cause) -> str:
+    return f"the job {cause.id}{f' of the group {cause.group}' if cause.group else ''}"
 
 
 def _own_pause(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | None:
@@ -376,7 +419,9 @@ def _own_pause(queue: QueueStats, group: GroupStats, now_ms: int) -> Reason | No
     return pause and _pause_reason(pause, now_ms)
 
 
-def _pause_reason(pause: Pause, now_ms: int, subject: str = "") -> Reason:
+def _pause_reason(
+    pause: Pause, now_ms: int, subject: str = "", cause: Cause | None = None
+) -> Reason:
     code: ReasonCode = "snoozed" if pause.is_snooze else "paused"
     subject = subject or (
         f"the queue {pause.queue}" if pause.group is None else group_text(pause.group)
@@ -385,7 +430,9 @@ def _pause_reason(pause: Pause, now_ms: int, subject: str = "") -> Reason:
     why = f" ({printable(pause.reason)})" if pause.reason else ""
     options = "" if pause.group is None else f"--group {quoted(pause.group)}"
     do = f"{'to end that now: ' if pause.until else ''}{settings_command('resume', pause.queue, options)}"
-    return Reason(code=code, text=f"{subject} is {code}{end}{why}", do=do, until=pause.until)
+    by, task = (f" by {_job_text(cause)}", cause.id) if cause else ("", "")
+    text = f"{subject} is {code}{by}{end}{why}"
+    return Reason(code=code, text=text, do=do, until=pause.until, task=task)
 
 
 def and_more(items: Sequence[object]) -> str:
@@ -476,6 +523,8 @@ async def limit_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> R
         if group.pause or (group.name and group.limit_wait) or (is_tenant and is_own):
             return None
         limits |= {"order": "strict"} if queue.order == "strict" else own
+    if queue.limit_wait and queue.limit_wait.balance:
+        return shared_reason(queue.limit_wait, now_ms, await readable_in(service, queue))
     text = " and ".join(f"its {name} is {value}" for name, value in limits.items() if value)
     do = "enqueue less, or raise the limit in the code or with raftq queues set"
     return Reason(code="busy", text=text, do=do) if text else None

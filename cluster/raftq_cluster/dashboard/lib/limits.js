@@ -1,4 +1,4 @@
-// Shared limits, and the node's answer to why a queue or a limit is not faster (GET /v1/bottlenecks).
+// Shared limits and budgets, and the node's answer to why one of them or a queue is not faster (GET /v1/bottlenecks).
 import { html } from './html.js'
 import { count, exact } from './format.js'
 import { queue } from './icons.js'
@@ -20,9 +20,10 @@ export const sharedLimits = () => ask({ limit: MAX_LIMITS })
 export const throughput = ({ started_per_s: rate }) =>
   rate !== null && html`Throughput: <b>${rate.toFixed(1)} starts per second</b>.`
 
-const row = ({ name, ready, running, started_per_s: rate, text }) => html`
+const row = ({ name, ready, running, started_per_s: rate, text, budget }) => html`
   <tr>
     <td class="name"><a class="row-link" href="${queuePage(name)}">${queue(name)}</a>
+      ${budget && html`<p class="note">${budget.text}</p>`}
       <p class="under note">${text}</p></td>
     <td class="n">${count(ready)}</td>
     <td class="n wide">${count(running)}</td>
@@ -35,6 +36,10 @@ export const bottleneckTable = (noun, rows) => table('bottlenecks',
 
 export function limitsSection({ bottlenecks, more, isUnknown }) {
   if (isUnknown) return html`<p class="note foot">The shared limits cannot be listed at present.</p>`
-  return bottlenecks.length > 0
-    && section('Shared limits', more && `the first ${exact(MAX_LIMITS)}`, bottleneckTable('Limit', bottlenecks))
+  const note = more && `of the first ${exact(MAX_LIMITS)} limits and budgets`
+  const list = (title, noun, rows) => rows.length > 0 && section(title, note, bottleneckTable(noun, rows))
+  return [
+    list('Shared limits', 'Limit', bottlenecks.filter(({ budget }) => !budget)),
+    list('Budgets', 'Budget', bottlenecks.filter(({ budget }) => budget)),
+  ]
 }

@@ -1,4 +1,4 @@
-// Queue: throughput, latency, tasks, settings and actions. A shared limit has a shorter form of this page.
+// Queue: throughput, latency, tasks, settings and actions. A shared limit or a budget has a shorter form of it.
 import { html } from '../lib/html.js'
 import {
   ago, count, exact, exactDuration, formatDuration, formatElapsed, line, parseError, shellQuote, tasks, valuePreview,
@@ -154,13 +154,13 @@ const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
 const changed = ({ kind, queue, by, at }, name) => html`
   ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
 
-const settingText = ({ name, kind }, value) => (name === 'uses'
-  ? html`<a href="${queuePage(value)}">${value}</a>`
+const settingText = ({ name, kind }, value) => (['uses', 'budgets'].includes(name)
+  ? [value].flat().map((each) => html`<a href="${queuePage(each)}">${each}</a> `)
   : (FORMATTERS[kind] ?? String)(value))
 
 function settingList(name, settings, order) {
   const own = ownSettings(name, settings)
-  return html`<dl class="details">${settingsFor(name, own.shared).map((setting) => {
+  return html`<dl class="details">${settingsFor(name, own).map((setting) => {
     const found = settingOf(name, setting.name, own.shared ? [own] : settings) // a limit inherits nothing
     return (found || setting.name === 'order') && html`
       <dt title="${setting.effect}">${setting.title}</dt>
@@ -233,12 +233,14 @@ class Queue extends Page {
 
   async loadLimit(why, settings) {
     const members = why.members.length ? await bottlenecksOf(why.members) : []
+    const budgets = why.budgets?.length ? await bottlenecksOf(why.budgets) : []
     const stats = { name: this.name, waiting: why.ready, running: why.running }
-    return { why, members, settings, stats }
+    return { why, members, budgets, settings, stats }
   }
 
-  limitView({ why, members, settings }) {
+  limitView({ why, members, budgets, settings }) {
     const { name } = this
+    const [user, kind, setting] = why.budget ? ['Limit', 'budget', 'Budgets'] : ['Queue', 'limit', 'Uses']
     const requires = `admin:${name}`
     // The node also advises this command during a snooze of the whole limit.
     const isStopped = why.do.endsWith(line('raftq queues resume', [name])) || ownSettings(name, settings).paused
@@ -246,19 +248,22 @@ class Queue extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
         title: name,
-        message: html`Shared limit: <b>${count(why.running)} running, ${count(why.ready)} waiting</b>.
+        message: html`${why.budget ? html`Budget: <b>${why.budget.text}</b>. Tasks:` : 'Shared limit:'}
+          <b>${count(why.running)} running, ${count(why.ready)} waiting</b>.
           ${throughput(why)} Why not faster: ${waitReason(why)}`,
         actions: [
-          isStopped
+          !why.budget && (isStopped
             ? button('resume', 'Resume', { key: 'p', requires })
-            : button('pause', 'Pause', { key: 'p', requires }),
+            : button('pause', 'Pause', { key: 'p', requires })),
           button('editSettings', 'Settings', { requires }),
         ],
       })}
       <div class="two">
-        <section class="section" aria-label="Queues">${members.length
-          ? bottleneckTable('Queue', members)
-          : empty('No queue that you may read uses this limit', 'A queue joins it with its setting “Uses”.')}
+        <section class="section" aria-label="${user}s">${members.length
+          ? bottleneckTable(user, members)
+          : empty(`No ${user.toLowerCase()} that you may read uses this ${kind}`,
+            `A ${user.toLowerCase()} joins it with its setting “${setting}”.`)}
+          ${budgets.length > 0 && bottleneckTable('Budget', budgets)}
         </section>
         <aside class="section" aria-label="Settings">
           <h2>Settings</h2>

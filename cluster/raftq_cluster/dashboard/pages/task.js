@@ -406,6 +406,7 @@ const taskDetails = (task, base, state) => html`
     Claims: exact(task.claims),
     'Expired leases': task.expired_leases > 0 && exact(task.expired_leases),
     Priority: task.priority !== 0 && exact(task.priority),
+    Cost: task.cost && Object.entries(task.cost).map(([unit, amount]) => `${exact(amount)} ${unit}`).join(', '),
     Version: exact(task.version),
   })}
   ${headerList(task)}`

@@ -13,6 +13,7 @@ from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.apis.diagnostics.thresholds import LATE_MS
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.service import Service
@@ -201,3 +202,91 @@ async def test_started_per_s_leaves_out_the_time_before_a_snapshot(node: Node) -
     await node.poll("/m/a", slots=6)
     node.backend.clock_ms += 2_000
     assert statistics.started_per_s(["/m/a"]) == 3
+
+
+async def test_snooze_of_a_limit_names_its_job_to_readers_of_that_job(node: Node) -> None:
+    await node.share()
+    await node.snooze(60_000)
+    reason = await ask(node.reader_of("/m/a"), "reason", id="a49")
+    assert f"/m/api is snoozed by the job {reason.task} of the group acme for" in reason.text
+    (row,) = (await ask(node.reader_of("/m/api"), "bottlenecks")).bottlenecks
+    assert row.text == "the shared limit /m/api is snoozed for another 1m00s (HTTP 503)"
+
+
+async def overdraw(node: Node, cost: int = 9_000, **rates: str) -> None:
+    """Let the job long of the group globex in /m/c overdraw the budget /m/tokens of the limit /m/api."""
+    await node.service.run([configure("/m/tokens", shared=True, unit="tokens", **rates)])
+    await node.service.run([configure("/m/api", shared=True, budgets="/m/tokens")])
+    optional = with_fields((), cost=f"tokens={cost}")
+    inserts = [op.Insert("/m/c", "long", group="globex", optional=optional)]
+    await node.service.run([configure("/m/c", uses="/m/api"), modify(inserts=inserts)])
+    await node.poll("/m/c", slots=1)
+    if cost:
+        await node.share(budgets="/m/tokens")
+
+
+async def test_bottlenecks_show_the_use_of_a_budget_and_its_debtor(node: Node) -> None:
+    await overdraw(node, rate="6000/m", rate_per_group="60000/m")
+    limit, budget = (await ask(node.service, "bottlenecks")).bottlenecks
+    assert (limit.budgets, limit.budget, limit.text) == (["/m/tokens"], None, budget.text)
+    assert (budget.members, budget.ready, budget.budget.available) == (["/m/api"], 100, -6_000)
+    assert budget.budget.text == (
+        "6,000 tokens/m: 6,000 owed, which is repaid in 1m00s; 60,000 tokens/m for each group"
+    )
+    assert budget.text == (
+        "the budget /m/tokens is overdrawn by 6,000 tokens (its rate is 6000/m), above all because of"
+        " the job long of the group globex; the next claim is allowed in 1m00s"
+    )
+
+
+async def test_bottlenecks_do_not_take_starts_for_the_use_of_a_budget(node: Node) -> None:
+    await overdraw(node, 0, rate="1/s")
+    optional = with_fields((), cost="tokens=0")
+    inserts = [op.Insert("/m/c", f"c{n}", optional=optional) for n in range(30)]
+    await node.service.run([modify(inserts=inserts)])
+    for _ in range(24):
+        await node.poll("/m/c", slots=1)
+        node.backend.clock_ms += 500
+    (row,) = (await ask(node.service, "bottlenecks", exact=["/m/tokens"])).bottlenecks
+    assert (row.started_per_s, row.code) == (2, "busy")
+
+
+async def test_debt_shows_each_token_only_what_it_may_read(node: Node) -> None:
+    await overdraw(node, rate="6000/m")
+    (row,) = (await ask(node.reader_of("/m/tokens"), "bottlenecks")).bottlenecks
+    assert (row.members, "6,000 tokens" in row.text, "job" in row.text) == ([], True, False)
+    plain = "the budget /m/tokens is overdrawn; the next claim is allowed in 1m00s"
+    (row,) = (await ask(node.reader_of("/m/api"), "bottlenecks")).bottlenecks
+    reason = await ask(node.reader_of("/m/b"), "reason", id="b0")
+    assert (row.text, reason.text, reason.task) == (plain, plain, "")
+
+
+async def test_reason_names_the_longer_debt_of_the_group(node: Node) -> None:
+    await overdraw(node, rate="6000/m", rate_per_group="600/m")
+    await node.service.run([modify(inserts=[op.Insert("/m/c", "next", group="globex")])])
+    reason = await node.reason("/m/c")
+    assert reason.text.startswith("the group globex has overdrawn the budget /m/tokens by 8,700")
+    assert "--group globex --rate NUMBER/m" in reason.do
+
+
+@pytest.mark.parametrize(("rate", "is_reported"), [("6000/m", False), ("600/h", True)])
+async def test_problems_report_a_long_debt_once_for_the_budget(
+    node: Node, rate: str, is_reported: bool
+) -> None:
+    await overdraw(node, rate=rate)
+    problems = [row for row in await node.problems_after(2 * LATE_MS) if "budget" in row.why]
+    assert [(row.kind, row.queue) for row in problems] == [
+        ("no_progress", "/m/tokens")
+    ] * is_reported
+
+
+async def test_problems_report_plans_of_a_limit_that_nothing_uses(node: Node) -> None:
+    await node.share()
+    plans = [
+        op.ConfigureGroup(None, name, "acme", ["rate"], rate="1/s") for name in ("/m/api", "/m/old")
+    ]
+    await node.service.run([configure("/m/old", shared=True), *plans])
+    (problem,) = await node.problems_after(0)
+    assert problem.what == "The shared limit /m/old has plans, but no queue uses it"
+    assert (await find_problems(node.service, ["/m/a"]))[1] == []
+    assert (await find_problems(node.reader_of("/m/a")))[1] == []

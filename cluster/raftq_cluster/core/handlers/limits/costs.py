@@ -7,7 +7,7 @@ A snooze of the limit says that the call was refused, so without a cost it refun
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import cost_of
-from raftq_cluster.core.handlers.limits import debts, group_rates
+from raftq_cluster.core.handlers.limits import causes, debts, group_rates
 from raftq_cluster.core.permissions import CLAIM, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.budgets import amounts_of, charged, duration_us, key_of
@@ -62,19 +62,25 @@ def charge(
             paid, due = due, real.get(unit, due)
         if rate := budget.rate:
             charge_us = duration_us(rate, due) - (paid and duration_us(rate, paid))
-            _pay(state, limit, budget.pattern, None, rate, charge_us)
+            _pay(state, limit, task, budget.pattern, None, rate, charge_us)
             share_us = max(share_us, charge_us)
         plan = state.settings.plans.of_queue(budget.pattern).get(group)
         if rate := (plan and plan.rate) or budget.rate_per_group:
             charge_us = duration_us(rate, due) - (paid and duration_us(rate, paid))
-            _pay(state, limit, budget.pattern, group, rate, charge_us)
+            _pay(state, limit, task, budget.pattern, group, rate, charge_us)
     if share_us:  # the group moves back among its rivals by the time that the scarcest budget needs for the task
         state.save_queue(task.queue)
         task.queue.use_groups().charge_cost(task, share_us // 1_000, state.now_ms)
 
 
 def _pay(
-    state: State, limit: Limit[Queue], budget: str, group: str | None, rate: str, charge_us: int
+    state: State,
+    limit: Limit[Queue],
+    task: Task,
+    budget: str,
+    group: str | None,
+    rate: str,
+    charge_us: int,
 ) -> None:
     """Charge or refund one bucket of a budget, and update the debts of its limits."""
     key, now_ms = key_of(budget, group), state.now_ms
@@ -83,7 +89,9 @@ def _pay(
     state.rate_limits.store_budget(key, after_us, full_ms)
     if charge_us > 0 and after_us > now_ms * 1_000:
         debts.add(state, limit.name, group, after_us)
-        if group is not None:
+        if group is None:
+            causes.note_debt(state, budget, task, before_us, after_us)
+        else:
             group_rates.reevaluate(state, group_key(limit.name, group))
     elif charge_us < 0 and before_us > now_ms * 1_000:
         debts.shorten(state, budget, group)

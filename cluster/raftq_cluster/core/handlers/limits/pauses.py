@@ -18,6 +18,7 @@ from typing import Final
 from raftq.wire.names import MAX_SNOOZE_MS, is_topic, names_topics, role_of, work_queue_of
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, Event
+from raftq_cluster.core.handlers.limits import causes
 from raftq_cluster.core.outcomes import Done, Outcome, Pause, Refused, store_full
 from raftq_cluster.core.patterns import expanded
 from raftq_cluster.core.permissions import ADMIN, allows
@@ -122,6 +123,8 @@ def snooze(state: State, task: Task, ms: int, options: op.ChangeOptions) -> None
         old = state.pauses.get(new.queue, new.group, is_snooze=True)
         if old is None or old.until < new.until:
             queue_controls.add_pause(state, new)
+            if new.group is None and new.queue in state.limits:
+                causes.note(state, new.queue, task, new.until)
 
 
 def holds(state: State, task: Task, options: op.ChangeOptions) -> bool:

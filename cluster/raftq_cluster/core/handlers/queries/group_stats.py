@@ -14,14 +14,16 @@ from raftq_cluster.core.state import State
 MAX_SCANNED: Final = 2_000
 
 
-def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None, list[GroupStats]]:
+def largest(
+    state: State, query: queries.Groups, now_ms: int
+) -> Generator[None, None, list[GroupStats]]:
     """Return the statistics of the groups that have the most ready or retrying tasks.
 
     Other work runs while the groups are being ranked, and the statistics are read only at the end. So the order may not
     match the returned counts exactly.
     """
     if query.group is not None:
-        return [_stats(state, query.queue, query.group)]
+        return [_stats(state, query.queue, query.group, now_ms)]
     queue = state.queues.get(query.queue)
     own = [] if queue is None else queue.group_names()
     paused = [pause.group for pause in state.pauses.by_queue.get(query.queue, {}).values()]
@@ -43,15 +45,15 @@ def largest(state: State, query: queries.Groups, _: int) -> Generator[None, None
     # active or paused groups off the list.
     planned = nsmallest(query.limit, state.settings.plans.of_queue(query.queue))
     listed = list(dict.fromkeys([name for *_, name in top] + planned))
-    return [_stats(state, query.queue, name) for name in listed[: query.limit]]
+    return [_stats(state, query.queue, name, now_ms) for name in listed[: query.limit]]
 
 
-def _stats(state: State, name: str, group: str) -> GroupStats:
+def _stats(state: State, name: str, group: str, now_ms: int) -> GroupStats:
     queue = state.queues.get(name)
     stats = GroupStats(group) if queue is None else queue.group_stats(group)
     next_claim_at = 0 if queue is None else group_rates.next_claim_at(state, queue, group)
     return stats._replace(
-        limit_wait=None if queue is None else group_wait_of(state, queue, group),
+        limit_wait=None if queue is None else group_wait_of(state, queue, group, now_ms),
         next_claim_at=next_claim_at,
         pause=state.pauses.blocking(name, group),
         plan=state.settings.plans.of_queue(name).get(group),

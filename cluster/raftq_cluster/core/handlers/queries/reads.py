@@ -21,7 +21,7 @@ from raftq_cluster.core.handlers.guards.growth import TASK_BYTES
 from raftq_cluster.core.handlers.modify import preview
 from raftq_cluster.core.handlers.queries import group_stats, workflow_list
 from raftq_cluster.core.handlers.queries.demand import MAX_GROUPS, claimable_work, demand_of
-from raftq_cluster.core.handlers.queries.limit_waits import wait_of
+from raftq_cluster.core.handlers.queries.limit_waits import limit_rows, wait_of
 from raftq_cluster.core.handlers.store import fencing
 from raftq_cluster.core.handlers.store.queue_gc import collectable
 from raftq_cluster.core.handlers.store.queue_settings import current_stats
@@ -589,6 +589,7 @@ HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Docs: _docs,
     queries.Namespaces: _namespaces,
     queries.AllSettings: _settings,
+    queries.SharedLimits: limit_rows,
     queries.QueueSettings: _queue_settings,
     queries.Time: _time,
     queries.DryRun: dry_run,

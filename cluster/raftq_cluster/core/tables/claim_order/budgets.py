@@ -58,6 +58,12 @@ def charged(rate: str, empty_at_us: int, charge_us: int, now_ms: int) -> tuple[i
     return empty_at_us, (empty_at_us + saved_us) // 1_000
 
 
+def available(rate: str, empty_at_us: int, now_ms: int) -> int:
+    """Return the amount in a bucket, rounded down. It is negative for a debt."""
+    count, period_us = _parsed(rate)
+    return min(now_ms * 1_000 - empty_at_us, period_us // _SAVED_PARTS) * count // period_us
+
+
 def key_of(name: str, group: str | None) -> str:
     """Return the name of a budget's bucket, or of a limit's debt. The group None stands for all groups together."""
     return name + SUFFIX if group is None else f"{name} {group}{SUFFIX}"

@@ -20,6 +20,7 @@ from typing import Final
 
 from raftq.wire.durations import DAY_MS, MINUTE_MS
 from raftq.wire.names import prefix_of
+from raftq_cluster.core.outcomes import Cause
 from raftq_cluster.core.tables.claim_order.budgets import SUFFIX
 from raftq_cluster.core.tables.claim_order.rates import Rate
 from raftq_cluster.core.tables.containers.sorted_list import Deadlines
@@ -34,6 +35,7 @@ _LARGE_DIVISOR: Final = 100
 _MAX_STEPS: Final = 1_000
 # A full table evicts the buckets that it would drop first. So a budget's own bucket is kept beyond its groups'.
 _BUDGET_KEPT_MS: Final = 7 * DAY_MS
+_CAUSE_SUFFIX: Final = SUFFIX + "cause"
 
 
 def group_key(queue: str, group: str) -> str:
@@ -66,7 +68,15 @@ def rate_of(settings: SettingsTable, name: str) -> Rate | None:
 class RateLimits:
     """The rate limit state that is not stored in the queues themselves."""
 
-    __slots__ = ("_buckets", "_by_prefix", "_large", "rate_changed", "throttled", "waiting")
+    __slots__ = (
+        "_buckets",
+        "_by_prefix",
+        "_large",
+        "causes",
+        "rate_changed",
+        "throttled",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         # The token buckets of groups and of empty queues. Each entry has two values: the time at which the bucket is
@@ -78,6 +88,8 @@ class RateLimits:
         self._large: dict[str, None] = {}
         # The queues whose ready tasks wait for a rate token or for a batch. A queue's deadline is the end of its wait.
         self.waiting = Deadlines()
+        # By limit or budget; see ``handlers/limits/causes``. Each has an entry in ``_buckets`` as its timer.
+        self.causes: dict[str, Cause] = {}
 
         # The next two tables are maintained by ``handlers/limits/group_rates``.
         # ``throttled`` maps each group that has run out of rate tokens to the time of its next token.
@@ -162,6 +174,8 @@ class RateLimits:
         if name not in self._buckets:
             return
         self._buckets.remove(name)
+        if name.endswith(_CAUSE_SUFFIX):
+            del self.causes[name.removesuffix(_CAUSE_SUFFIX)]
         prefix = _prefix_of(name)
         own = self._by_prefix[prefix]
         own.remove(name)
@@ -173,6 +187,11 @@ class RateLimits:
     def empty_at_us(self, name: str) -> int:
         """Return the time up to which a group or an empty queue has used its tokens; 0 if no bucket is stored."""
         return self._buckets.number_of(name)
+
+    def store_cause(self, name: str, cause: Cause) -> None:
+        """Remember which task holds back a shared limit or a budget, until ``cause.until``."""
+        self.causes[name] = cause
+        self.store_bucket(name + _CAUSE_SUFFIX, 0, cause.until)
 
     def is_throttled(self, name: str, group: str) -> bool:
         """Return whether a group of a queue or of a shared limit waits for a token."""
@@ -196,4 +215,8 @@ class RateLimits:
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""
         buckets = self._buckets.copied_items()
-        return ((name, empty_at_us, full_ms) for name, (full_ms, empty_at_us) in buckets)
+        return (
+            (name, empty_at_us, full_ms)
+            for name, (full_ms, empty_at_us) in buckets
+            if not name.endswith(_CAUSE_SUFFIX)
+        )

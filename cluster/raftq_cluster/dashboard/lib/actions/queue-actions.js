@@ -6,12 +6,15 @@ import { durationIn, field, textIn, valueField, valueIn, valueTextIn } from './f
 import { settingOf } from '../model.js'
 import { SETTINGS } from '../queue-settings.js'
 
-const OF_LIMITS = ['paused', 'max_running', 'rate', 'max_running_per_group', 'rate_per_group', 'burst', 'shared']
+const OF_LIMITS = [
+  'paused', 'max_running', 'rate', 'max_running_per_group', 'rate_per_group', 'burst', 'shared', 'budgets',
+]
+const OF_BUDGETS = ['rate', 'rate_per_group', 'shared', 'unit']
 
 // Only SQS queues, /sqs/NAME, have a retention.
-export const settingsFor = (name, isLimit) => SETTINGS.filter((each) => (isLimit
-  ? OF_LIMITS.includes(each.name)
-  : each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name)))
+export const settingsFor = (name, { shared, unit }) => SETTINGS.filter((each) => (shared
+  ? (unit ? OF_BUDGETS : OF_LIMITS).includes(each.name)
+  : !['unit', 'budgets'].includes(each.name) && (each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name))))
 
 // An undefined field is removed; omitted fields are unchanged.
 const configure = (write, pattern, fields) =>
@@ -83,6 +86,7 @@ function settingIn(form, { name, kind }) {
   if (kind === 'retention' && text === 'off') return 0
   if (name.endsWith('_ms')) return durationIn(form, name)
   if (kind === 'switch') return text === 'true'
+  if (kind === 'names') return text.split(/[\s,]+/).filter(Boolean)
   if (kind !== 'count') return text
   if (!/^[1-9]\d*$/.test(text)) throw refusal('enter a whole number above 0, or leave it empty', name)
   return Number(text)
@@ -100,7 +104,7 @@ function settingField({ name, title, kind, choices, effect }, text) {
 export function editSettings(queue, settings) {
   const own = ownSettings(queue, settings)
   // Pausing has its own button, and code sets batch_per_group.
-  const shown = settingsFor(queue, own.shared).filter(({ name, kind }) => kind !== 'switch' || name === 'shared')
+  const shown = settingsFor(queue, own).filter(({ name, kind }) => kind !== 'switch' || name === 'shared')
   const editedIn = (form) => shown.filter((each) => textIn(form, each.name) !== settingText(each, own))
   const option = (form, { name, flag, kind }) =>
     `${flag} ${shellQuote(textIn(form, name) || ({ retention: 'inherit', switch: 'false' }[kind] ?? '0'))}`
@@ -121,7 +125,7 @@ export function editSettings(queue, settings) {
       if (!edited.length) return 'No setting was edited'
       const fields = Object.fromEntries(edited.map((each) => [each.name, settingIn(form, each)]))
       const current = ownSettings(queue, (await read('/v1/settings')).settings)
-      const changed = edited.find(({ name }) => current[name] !== own[name])
+      const changed = edited.find(({ name }) => String(current[name]) !== String(own[name]))
       if (changed) throw movedOn(`this setting (now ${settingText(changed, current) || 'empty'})`, changed.name)
       await configure(write, queue, fields)
       return `Settings for ${queue} saved`
