@@ -43,7 +43,8 @@ class LogRecord(Reply, omit_defaults=True):
       ``reason_code`` is ``token``, or else its claimant. ``text`` is the post's ``by``.
     - ``cancel``: ``sender`` has cancelled the workflow, with the reason ``text``.
     - ``outcome``: the child ``id`` has ended. ``reason_code`` is empty if it has succeeded, ``text`` is its error or
-      reason, and ``value`` is the ``result`` of the change or delete that ended it.
+      reason, and ``value`` is the ``result`` of the change or delete that ended it. ``name`` is its
+      ``parent_step``, if it has emitted.
     """
 
     type: Open[RecordType]

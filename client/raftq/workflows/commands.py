@@ -69,6 +69,7 @@ class Command(OrderedFuture):
     at = 0
     tries = Tries()
     must_stop = False
+    has_output = False  # whether this child has ended with output in the workflow's stream
     # Why this child cannot be inserted: an error of the node or of ``cost=``. Reset to None once it is in the journal.
     refusal: wire.StoredError | None = None
     # Whether this command is a failed child workflow that a requeue of its parent can continue.
@@ -171,7 +172,7 @@ class Commands:
         self.open: dict[int, Command] = {}
         self.count = 0  # how many commands the journal has recorded
         self.cancelled_timers: list[int] = []  # the timers cancelled since the last journal entry
-        self.discarded: list[int] = []  # steps whose streamed output is yet to be discarded
+        self.discarded: list[int] = []  # commands whose output is yet to be discarded
         self.children = ChildCounts(self._unfinished_children)
         self.fork_point = ForkPoint[Command](on_fork, lambda: self.pending, is_answered)
         self.run_name = ""  # the prefix of new idempotency keys

@@ -60,7 +60,8 @@ class LogRecord(NamedTuple):
     - A signal uses ``name``, ``id`` and ``sender``. ``text`` names the person on whose behalf the sender acted.
       ``reason_code`` says whether the sender used an access token.
     - A cancellation has its ``sender``, and the reason in ``text``.
-    - The outcome of a child task has the child's ``id`` and ``reason_code``, and its error in ``text``.
+    - The outcome of a child task has the child's ``id`` and ``reason_code``, and its error in ``text``. If the child
+      has output in its parent's stream, ``name`` is the step of that output.
     - A stream record has the name of its step in ``name``.
     """
 

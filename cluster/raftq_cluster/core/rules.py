@@ -130,6 +130,11 @@ BUDGETS: Final = Feature(
 LONG_RATES: Final = Feature(3, "A rate can have up to 12 digits.", ("long rate",))
 PRIORITY_IN_LIMITS: Final = Feature(3, "A shared limit starts the highest priority first.")
 NAMES_CAUSES: Final = Feature(3, "Diagnostics name the job that has snoozed a shared limit.")
+CHILD_STREAMS: Final = Feature(
+    3,
+    "A child's output can appear in its workflow's stream.",
+    ("InsertOptions.parent_step", "OptionalFields.parent_step"),
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -161,4 +166,5 @@ FEATURES: Final[Sequence[Feature]] = (
     BUDGETS,
     LONG_RATES,
     PRIORITY_IN_LIMITS,
+    CHILD_STREAMS,
 )

@@ -210,6 +210,8 @@ def has_invalid_part(modification: Any) -> bool:
 
     if any(map(has_invalid_max_delay, parts_in("inserts"))):
         return True
+    if any(map(has_invalid_parent_step, parts_in("inserts"))):
+        return True
     if any("error_code" in it and "error" not in it for it in given_in("completions")):
         return True
     targets = ({"id"}, {"id", "queue"}, {"queue", "key"})
@@ -226,6 +228,12 @@ def has_invalid_max_delay(insert: dict[str, Any]) -> bool:
         return False
     is_replaced = insert.get("key") and insert.get("if_key_exists") == "replace"
     return not (is_replaced and type(delay_ms) is int and 0 < delay_ms <= max_delay_ms)
+
+
+def has_invalid_parent_step(insert: dict[str, Any]) -> bool:
+    """``parent_step`` needs a parent, and a child that is no workflow."""
+    may_stream = insert.get("parent") and insert.get("kind") != "workflow"
+    return bool(insert.get("parent_step") and not may_stream)
 
 
 def has_invalid_job_filter(path: str, given: set[str]) -> bool:

@@ -215,6 +215,8 @@ def before_snapshot(client: raftq.Client, url: str) -> None:
     run_workflows()
     if HAS_FORMAT_2:
         run_format_2()
+    if HAS_FORMAT_3:
+        shop.notify.enqueue("streamed").result()
     worker.stop_when_done()
     until(lambda: worker.state == "draining", "the worker has stopped claiming")
     store_tasks(client)

@@ -118,6 +118,12 @@ def report(kind: str = "daily") -> None:
 
 
 @app.workflow(keep="30d")
+async def notify(flow: raftq.AsyncFlow, to: str) -> str:
+    """Have a child's output in this workflow's stream, which needs log format 3."""
+    return await flow.options(stream=True).child(mail, to)
+
+
+@app.workflow(keep="30d")
 async def order(flow: raftq.AsyncFlow, name: str) -> list[str]:
     receipt = await flow.options(undo=refund).step(charge, name)
     description = await flow.step(describe, name)

@@ -23,7 +23,7 @@ from raftq.jobs.functions import with_inherited
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
-from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD
+from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD, NEEDS_UPGRADE
 from raftq.wire.job_header import VALIDATED
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
@@ -37,6 +37,7 @@ from raftq.workflows.calls.decoded import check_validated_size
 from raftq.workflows.calls.values import to_raw
 from raftq.workflows.commands import Command
 from raftq.workflows.flow import ChildCall
+from raftq.workflows.journal import Journal
 from raftq.workflows.machine import WorkflowMachine
 
 
@@ -54,7 +55,7 @@ def add_cost(command: Command) -> bool:
 
 
 def insert_of(
-    command: Command, number: int, parent: Task, run: str, *, is_cancel_requested: bool
+    command: Command, number: int, parent: Task, journal: Journal, *, is_cancel_requested: bool
 ) -> Insert:
     """Return the insert for a child. Its id has a random part, so that no other client can take the id first."""
     call: ChildCall = command.action
@@ -69,8 +70,9 @@ def insert_of(
     return replace(
         insert,
         headers=headers,
-        id=f"{run}.{number}.{token_hex(8)}",
+        id=f"{journal.run}.{number}.{token_hex(8)}",
         parent=parent.id if is_child else "",
+        parent_step=journal.step_in_stream(command.first_number or number) if call.streams else "",
     )
 
 
@@ -86,10 +88,11 @@ def drop_validated(command: Command) -> bool:
 def is_permanent(refusal: RaftqError) -> bool:
     """Return whether a child was refused as invalid, so that a retry cannot succeed.
 
-    A refusal because the child's queue is in another shard is not permanent: an operator can move that queue's prefix.
+    A refusal is not permanent if an operator can end it, by moving the child's prefix to this shard, or by finalizing
+    an upgrade.
     """
-    is_elsewhere = refusal.detail.startswith(CHILD_IN_OTHER_SHARD)
-    return isinstance(refusal, InvalidRequest | TooLarge) and not is_elsewhere
+    needs_operator = refusal.detail.startswith((CHILD_IN_OTHER_SHARD, NEEDS_UPGRADE))
+    return isinstance(refusal, InvalidRequest | TooLarge) and not needs_operator
 
 
 async def key_takeover(

@@ -193,7 +193,7 @@ class EntryWriter:
                 command,
                 number,
                 self._task,
-                self._journal.run,
+                self._journal,
                 is_cancel_requested=self._machine.cancellation.is_requested,
             )
             for number, command in enumerate(commands, self._machine.commands.count + 1)

@@ -408,7 +408,7 @@ class Runner:
                 return self._end_claim(writer)
 
     async def _discard_output(self) -> None:
-        """Tell the stream's readers to discard the output of steps that have failed, or whose results are unused.
+        """Tell the stream's readers to discard the output of steps and children that have failed or are unused.
 
         This happens before the journal records the end of those steps. In the opposite order, a crash in between would
         leave the output in effect.
@@ -634,12 +634,7 @@ class Runner:
             event: wire.Event
             if record.type == "outcome":
                 command = commands.get(record.id)
-                limit = self._machine.max_value_bytes
-                event = (
-                    wire.Stopped(0)
-                    if command is None
-                    else children.event_of(record, command, limit)
-                )
+                event = wire.Stopped(0) if command is None else self._end_of_child(command, record)
             elif record.type == "cancel":
                 has_events = any(not isinstance(each.event, wire.Reread) for each in self._events)
                 is_idle = not (self._attempts or has_events)
@@ -650,6 +645,13 @@ class Runner:
                 raise CodeChanged(f"a message of the type {record.type!r} needs a newer raftq")
             events.append(TimedEvent(at, event, is_message=True))
         return events
+
+    def _end_of_child(self, command: Command, outcome: LogRecord) -> wire.Event:
+        # The outcome says whether there is output to discard. The code cannot, because a deploy may change ``stream=``.
+        if outcome.name:
+            command.has_output = True
+            channel_of(self._context).stream_writer().steps_with_output.add(outcome.name)
+        return children.event_of(outcome, command, self._machine.max_value_bytes)
 
     def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
         """Pass events to the workflow function, and return the events that were passed.

@@ -165,7 +165,9 @@ class TaskLogs:
         # Most workflows emit no output, so all start with one shared empty stream. The method ``open_log`` gives a
         # workflow its own stream.
         self.stream = _NO_STREAM
-        self.attempt_start = 0  # the stream position at which the current attempt's output begins
+        # The stream position at which the current attempt's output begins, plus the records that children have added
+        # since then. The offsets of emits count from here.
+        self.attempt_start = 0
         self.stream_bytes = 0
         # The task's status as JSON, set by the worker that holds the task; b"" if there is none.
         self.status = b""

@@ -151,7 +151,7 @@ def _removed_by(state: State, modify: op.Modify) -> set[str]:
     The result leaves out tasks with an output stream. Such a task may be kept for a while after it is deleted, so that
     clients can finish reading the stream.
     """
-    emitting = {emit.id for emit in op.more_of(modify).emits}
+    emitting = dict(streams.added_bytes(state, modify)) if modify.more else {}
     return {
         delete.id
         for delete in modify.deletes
@@ -314,7 +314,7 @@ class _Tally:
             for trim in more.trims
         ]
         amounts = [(id_, size_bytes) for id_, size_bytes in amounts if id_ not in pruned]
-        amounts += [(emit.id, streams.bytes_of(emit)) for emit in more.emits]
+        amounts += streams.added_bytes(state, modify)
         started = inbox.started_by(state, modify)
         for post in more.posts:
             new = None if post.id else started.get((post.queue, post.key))

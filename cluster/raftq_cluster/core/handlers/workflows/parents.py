@@ -66,6 +66,8 @@ def link(state: State, inserts: Sequence[op.Insert], outcome: Modified) -> Modif
             contents.set_fields(
                 state, child, parent=parent.id, parent_stamp=_stamp_of(state, parent)
             )
+            if step := insert.options.parent_step:
+                contents.set_fields(state, child, parent_step=step)
             linked[position] = child.row()
     return outcome._replace(inserted=tuple(linked))
 

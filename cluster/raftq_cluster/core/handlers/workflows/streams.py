@@ -15,25 +15,35 @@ restart keeps the stream's contents, because readers may still need the last chu
 keeps the stream after the task's end.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 
 from raftq.wire.names import MAX_STREAM_BYTES
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import parent_step_of
 from raftq_cluster.core.handlers.workflows.task_logs import failed_part
 from raftq_cluster.core.log_records import DISCARD, MESSAGE_BYTES, OUTPUT, RETRY, STREAM, LogRecord
 from raftq_cluster.core.outcomes import CLAIMED, EMIT, MISSING, POSITION, FailedPart
 from raftq_cluster.core.state import State
-from raftq_cluster.core.transitions import owned_logs
+from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.transitions import child_streams, owned_logs
 
 
 def _count_of(emit: op.Emit) -> int:
     return len(emit.chunks) + (1 if emit.mark in (RETRY, DISCARD) else 0)
 
 
-def bytes_of(emit: op.Emit) -> int:
-    """Return how many bytes an ``Emit`` appends to its task's output stream."""
-    head_bytes = MESSAGE_BYTES + len(emit.step.encode())
+def _bytes_of(emit: op.Emit, step: str) -> int:
+    head_bytes = MESSAGE_BYTES + len(step.encode())
     return head_bytes * _count_of(emit) + sum([len(chunk) for chunk in emit.chunks])
+
+
+def added_bytes(state: State, operation: op.Modify) -> Iterator[tuple[str, int]]:
+    """Yield a task's id and a number of bytes for each append that a modification's emits make to a stream."""
+    for emit in op.more_of(operation).emits:
+        yield emit.id, _bytes_of(emit, emit.step)
+        task = None if emit.step else state.tasks.get(emit.id)
+        if task is not None and (parent := child_streams.receiver_of(state, task)):
+            yield parent.id, _bytes_of(emit, parent_step_of(task.shared.optional))
 
 
 def failures(state: State, operation: op.Modify, hidden: Container[str]) -> list[FailedPart]:
@@ -76,8 +86,14 @@ def write(state: State, operation: op.Modify) -> None:
         records += [LogRecord(OUTPUT, state.now_ms, chunk, emit.step) for chunk in emit.chunks]
         if records:
             owned_logs.append_records(state, task, records)
-            owned_logs.trim_log(
-                state, task, STREAM, state.logs_of(task.id).start_of_newest(MAX_STREAM_BYTES)
-            )
+            _trim(state, task)
+            # The parent has one step for the child, so it could not tell the child's own steps apart.
+            if not emit.step and (parent := child_streams.copy_to_parent(state, task, records)):
+                _trim(state, parent)
         if emit.mark == "keep":
             owned_logs.begin_attempt(state, task, is_retry=False)
+
+
+def _trim(state: State, task: Task) -> None:
+    position = state.logs_of(task.id).start_of_newest(MAX_STREAM_BYTES)
+    owned_logs.trim_log(state, task, STREAM, position)
