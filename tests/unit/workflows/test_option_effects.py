@@ -93,6 +93,7 @@ TABLE = [
     *[("flow.options", name, RETRIES[name], {"flow.step"}, RETRY_EFFECTS[name]) for name in RETRIES],
     ("flow.options", "name", "other", IN_FLOW, lambda case: case.steps()[0] == "other"),
     ("flow.options", "undo", undo, IN_FLOW, lambda case: case.steps()[-1].endswith("undo")),
+    ("flow.options", "stream", True, IN_FLOW - {"flow.enqueue"}, lambda case: "word" in case.output()),
     # A wait has nothing to compare, so a whole workflow can use such a copy of its flow.
     ("flow.options", "exact", False, WAYS["flow.options"], lambda case: not case.is_exact()),
 ]  # fmt: skip
@@ -114,12 +115,17 @@ class Case:
     def steps(self):
         return [step.name for step in self._handle.read().steps]
 
+    def output(self):
+        return [event.value for event in self._handle.stream()]
+
     def is_exact(self):
         entries = bridge_of(self.app.client).run(lambda it: read_journal(it, self._handle.id))
         return any(row.inputs for entry in entries for row in entry.commands)
 
     async def _work(self, _item: object = 0) -> None:
         self.runs.append("began")
+        if self._name == "stream":
+            (raftq.current_step() if self.is_step else raftq.current_job()).emit("word")
         if self._name == "timeout":
             with suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()

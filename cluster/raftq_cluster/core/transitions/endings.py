@@ -118,9 +118,8 @@ def _post_outcome(state: State, child: Task, has_succeeded: bool, result: bytes)
         if can_resume and parent is not None and not parent.has_ended():
             contents.set_fields(state, child, resumed_by=_run_of(state, parent))
     if parent is not None:  # an ended parent gets the outcome too, because it can be requeued
-        step = (
-            fields.parent_step if fields.parent_step and owned_logs.has_stream(state, child) else ""
-        )
+        has_output = fields.parent_step and owned_logs.has_stream(state, child)
+        step = fields.parent_step if has_output else ""
         outcome = LogRecord(
             OUTCOME, state.now_ms, result, step, child.id, reason_code=code, text=text
         )
