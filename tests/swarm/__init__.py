@@ -11,6 +11,7 @@ within a few dozen log entries. Some episodes start from a store whose counters 
 - ``disk``: keeps the replica's values on disk.
 - ``guarantees``: checks each operation against ``docs/guarantees.md``.
 - ``scheduling``, ``shared_limits``: a reference model of which task a claim gets.
+- ``budgets``: a reference model of what each operation charges.
 - ``teams``, ``team_tokens``: check that no operation has an effect beyond its token's permissions and quotas.
 - ``invariants``: compares each index and counter with a recount.
 - ``search``: runs episodes, and shrinks those that fail.

@@ -7,6 +7,7 @@ the tokens, and ``tests/unit/core/handlers/limits`` that turns are fair.
 from sys import maxsize
 
 from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.tables.claim_order.budgets import key_of
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task import Task
@@ -18,6 +19,12 @@ def settings_of_limit(machine: Machine, name: str) -> SettingsRow:
     """Return the settings of a limit. A forged import can name a limit that does not exist."""
     row = machine.settings.get(name)
     return row._replace(burst=row.burst or 1) if row.shared else SettingsRow()
+
+
+def budgets_of(machine: Machine, limit: str) -> list[SettingsRow]:
+    """Return the settings of a limit's budgets. A forged import can name budgets that do not exist."""
+    rows = map(machine.settings.get, settings_of_limit(machine, limit).budget_names)
+    return [row for row in rows if row.unit]
 
 
 def _leased(machine: Machine, limit: str) -> list[Task]:
@@ -43,6 +50,9 @@ def allows_start(machine: Machine, queue: Queue) -> bool:
         return False
     slots = (row.max_running or maxsize) - count_running(_leased(machine, name))
     starts = min([slots, *(spare_tokens(machine, queue) or ())])
+    if budgets_of(machine, name):  # ``budgets`` checks the debt
+        is_repaid = machine.rate_limits.empty_at_us(key_of(name, None)) <= machine.now_ms * 1_000
+        starts = min(starts, is_repaid)
     limit = machine.limits[name]
     is_absent = limit.absent_until.get(queue.name, 0) > machine.now_ms
     if limit.turn in (None, queue) or limit.turn_until <= machine.now_ms or is_absent:
