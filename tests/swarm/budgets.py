@@ -66,8 +66,10 @@ class BudgetDrawer(LimitDrawer):
         """Rarely return a budget, which must work neither as a limit nor as a way to its buckets."""
         return "/a/tokens" if self._random.random() < 0.03 else super()._queue(*patterns)
 
-    def _insert(self) -> op.Modify:
+    def _insert(self) -> Any:
         modify = super()._insert()
+        if modify.kind != op.MODIFY:  # there are enough tasks, so it renews one
+            return modify
         inserts = [
             insert._replace(
                 optional=with_fields(insert.optional, cost=self._pick(_COSTS[:-1] * 3 + _COSTS))
