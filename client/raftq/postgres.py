@@ -50,7 +50,9 @@ _PARAMETER_TYPES: Final = {
     "kind": "text",
     "job_header": "json",
     "options_from": "text",
+    "cost": "json",
 }
+_JSON_PARAMETERS: Final = {name for name, type_ in _PARAMETER_TYPES.items() if type_ == "json"}
 _SCHEMA: Final = "raftq"
 
 
@@ -72,6 +74,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     kind: TaskKind = "task",
     job_header: Mapping[str, Any] | None = None,
     options_from: OptionsFrom = "record",
+    cost: Mapping[str, int] | None = None,
     wake: bool = False,
     schema: str = "",
     max_value_bytes: int = MAX_VALUE_BYTES,
@@ -99,6 +102,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         kind: whether the task is a ``job`` or a ``workflow``.
         job_header: raftq's own fields of a job, such as ``meta``.
         options_from: as in :class:`~raftq.Insert`.
+        cost: the estimate that each claim charges to budgets, such as ``{"tokens": 1200}``.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables. Default: ``RAFTQ_POSTGRES_SCHEMA``, or ``raftq``.
@@ -115,7 +119,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     """
     task = Insert(
         queue, value, id=id, at=at, delay=delay, priority=priority, attempt=attempt, group=group, expires=expires,
-        keep=keep, headers=headers, key=key, kind=kind, job_header=job_header, options_from=options_from,
+        keep=keep, headers=headers, key=key, kind=kind, job_header=job_header, options_from=options_from, cost=cost,
     )  # fmt: skip
     return _execute(conn, _call_of(task, wake=wake, schema=schema, max_value_bytes=max_value_bytes))
 
@@ -148,9 +152,11 @@ def _call_of(task: Insert, *, wake: bool, schema: str, max_value_bytes: int) -> 
         "job_header": _json_text(encode_json(dict(task.job_header))) if task.job_header else None,
         "options_from": task.options_from,
     }
-    if value_bytes is not UNSET:
-        return _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
-    return _FunctionCall(f"{schema}.insert", arguments, value_type="json")
+    function, value_type = ("insert", "json") if value_bytes is UNSET else ("insert_bytes", "bytea")
+    if task.cost:
+        function += "_with_cost"
+        arguments["cost"] = json.dumps(dict(task.cost))
+    return _FunctionCall(f"{schema}.{function}", arguments, value_type)
 
 
 def _check_names(schema: str, **names: object) -> None:
@@ -219,8 +225,8 @@ def _insert_with_asyncpg(conn: Any, call: _FunctionCall) -> Any:
     if call.value_type == "json":
         # Send the value as text, because the connection may have a custom codec for JSON.
         placeholders["value"] += "::text::json"
-    placeholders["headers"] += "::text::json"
-    placeholders["job_header"] += "::text::json"
+    for name in placeholders.keys() & _JSON_PARAMETERS:
+        placeholders[name] += "::text::json"
     return conn.fetchval(call.sql(placeholders), *call.arguments.values())
 
 
@@ -238,8 +244,8 @@ def _insert_with_psycopg(cursor: Any, call: _FunctionCall) -> Any:
     is_raw = any(cls.__name__.endswith("RawCursor") for cls in cursor.__class__.__mro__)
     placeholders = call.numbered_placeholders() if is_raw else dict.fromkeys(call.arguments, "%s")
     placeholders["value"] += f"::{call.value_type}"
-    placeholders["headers"] += "::json"
-    placeholders["job_header"] += "::json"
+    for name in placeholders.keys() & _JSON_PARAMETERS:
+        placeholders[name] += "::json"
     result = cursor.execute(call.sql(placeholders), tuple(call.arguments.values()))
     if isawaitable(result):
         return _fetch_id_async(cursor, result)

@@ -116,7 +116,9 @@ def of_task(
         until(lambda: shop.client.time() > task.modified, "the time has advanced")
         (other,) = shop.client.put_many([Insert(f"/{name}/f", 9, id=task.id, kind="job")])
         for _ in range(2):
-            (other,) = shop.client.modify(changes=[other.change(queue=task.queue)]).changed
+            # In a done queue, the task's time keeps it from being collected.
+            change = other.change(queue=task.queue, at=task.at)
+            (other,) = shop.client.modify(changes=[change]).changed
 
     typed = {key: text.replace("NAME", name) for key, text in typed.items()}
     effect = partial(stored, shop, name)

@@ -94,6 +94,11 @@ def client_of(node: NodeProcess) -> raftq.Client:
 
 def check_contents(node: NodeProcess, expected: Contents, omit: tuple[str, ...]) -> None:
     actual = read_contents(node.http_url)
+    # This record is made again from its log entry, whose token releases before 0.3.0 stored, but did not show.
+    if (name := "history ended-in-log") in actual and name in expected:
+        (old,), (new,) = expected[name]["records"], actual[name]["records"]
+        if "token" not in old:
+            assert new.pop("token", TOKEN_NAME) == TOKEN_NAME
     names = sorted(name for name in expected | actual if not name.startswith(omit))
     differences = [
         f"{name}\n  was {expected.get(name)}\n  is  {actual.get(name)}"

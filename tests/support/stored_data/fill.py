@@ -202,6 +202,19 @@ def run_format_3(client: raftq.Client) -> None:
     )
 
 
+def store_budgets(client: raftq.Client) -> None:
+    """Store a budget with a long rate and a plan, its debts, a waiting task with a cost, and a corrected estimate."""
+    client.configure("/llm/tokens", shared=True, unit="tokens", rate="1000000/h")
+    client.groups.configure("/llm/tokens", "acme", rate="2000000/h")
+    client.configure("/llm/big", shared=True, budgets=["/llm/tokens"])
+    client.configure("/llm/ask", uses="/llm/big", order="fifo")
+    client.put_many([
+        raftq.Insert("/llm/ask", 1, id=id_, group="acme", cost={"tokens": 1_200}) for id_ in ("charged", "in-debt")
+    ])  # fmt: skip
+    (task,) = client.claim("/llm/ask", lease=LEASE)
+    client.modify(deletes=[task.delete(cost={"tokens": 10**9})])
+
+
 def change_members(client: raftq.Client, banned: str) -> None:
     if client.cluster.status().backend == "raft":
         client.cluster.ban_member(banned)
@@ -223,6 +236,7 @@ def before_snapshot(client: raftq.Client, url: str) -> None:
     store_limits(client)
     if HAS_FORMAT_3:
         run_format_3(client)
+        store_budgets(client)
     store_docs(client)
     store_sqs_queues(url)
     send(url, TASKQ_PATH, 1)

@@ -121,6 +121,22 @@ def test_get_shows_headers():
     assert '"trace"' in invoke(client, "get", "t1", "-o", "json").out
 
 
+def test_put_sends_a_cost_and_get_shows_it():
+    client = RecordingClient(tasks=[task(cost={"t": 12})], reason=Reason(code="failed", text=""))
+    for wrong in ("t", "t=-1", "t=1.5", "t=1=2"):
+        assert invoke(client, "task", "put", "q", "1", "--cost", wrong).code == 2
+    invoke(client, "task", "put", "q", "1", "--cost", "t=12", "--cost", "u=0")
+    assert client.calls[0][2]["inserts"][0].cost == {"t": 12, "u": 0}
+    assert "cost      t=12\n" in invoke(client, "get", "t1", "-o", "table").out
+
+
+def test_queues_set_sends_budgets():
+    client = RecordingClient(settings=[])
+    for text in ("/m/a,/m/b", "0"):
+        assert invoke(client, "queues", "set", "/m/api", "--budgets", text).code == 0
+    assert [asked["budgets"] for asked in client.asked("configure")] == [["/m/a", "/m/b"], None]
+
+
 def test_put_sends_headers():
     client = RecordingClient()
     assert invoke(client, "task", "put", "q", "1", "--header", "trace").code == 2

@@ -63,6 +63,7 @@ def task_details(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[
 
 def _optional_fields(task: "Task") -> Iterator[tuple[str, str]]:
     fields = {"group": task.group, "priority": str(task.priority or ""), "parent": task.parent}
+    fields["cost"] = " ".join([f"{unit}={amount}" for unit, amount in task.cost.items()])
     if task.scheduled_at is not None:
         fields["schedule"] = f"{task.schedule or 'in code'}, due {local_clock(task.scheduled_at)}"
     yield from ((label, text) for label, text in fields.items() if text)

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple, TypedDict, Unpack
@@ -41,6 +42,7 @@ class TaskOptions(TypedDict):
     priority: int
     group: str
     headers: tuple[str, ...]
+    costs: tuple[str, ...]
 
 
 class _Line(NamedTuple):
@@ -94,6 +96,13 @@ class _Line(NamedTuple):
     multiple=True,
     help="Metadata beside the value, such as a trace context. Can be repeated.",
 )
+@click.option(
+    "--cost",
+    "costs",
+    metavar="UNIT=AMOUNT",
+    multiple=True,
+    help="What each claim charges to budgets, such as tokens=1200. Can be repeated.",
+)
 @claimant_option
 @mutation_options
 @table_options
@@ -139,7 +148,7 @@ def _put_lines(
     key = invocation.idempotency_key
     count = last_line = 0
     lines = _parse_lines(queue, file, options)
-    extra_bytes = len(json.dumps(options["headers"]))
+    extra_bytes = len(json.dumps([options["headers"], options["costs"]]))
     with invocation.client() as client:
         try:
             for number, batch in enumerate(
@@ -208,6 +217,8 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--at and --delay are mutually exclusive.")
     if not all("=" in header for header in options["headers"]):
         raise click.UsageError("--header takes NAME=VALUE.")
+    if not all(re.fullmatch("[^=]+=[0-9]{1,13}", cost) for cost in options["costs"]):
+        raise click.UsageError("--cost takes UNIT=AMOUNT, with a whole number: tokens=1200.")
 
 
 def _input_stream(value: str | None, options: TaskOptions) -> BinaryIO | None:
@@ -254,6 +265,7 @@ def _parse_lines(queue: str, file: Iterable[str], options: TaskOptions) -> Itera
 def _make_insert(queue: str, value: object, options: TaskOptions) -> "Insert":
     from raftq.model.tasks import Insert
 
+    costs = [cost.split("=") for cost in options["costs"]]
     return Insert(
         queue,
         value,
@@ -266,4 +278,5 @@ def _make_insert(queue: str, value: object, options: TaskOptions) -> "Insert":
         priority=options["priority"],
         group=options["group"],
         headers=dict(header.split("=", 1) for header in options["headers"]) or None,
+        cost={unit: int(amount) for unit, amount in costs},
     )
