@@ -17,6 +17,7 @@ from tests.support.stored_data import shop
 from tests.support.stored_data.contents import (
     TASKQ_PATH,
     TOKEN,
+    TOKEN_NAME,
     Contents,
     call_sqs,
     read_contents,
