@@ -63,3 +63,24 @@ def test_topics_page_lists_subscribers_and_messages_without_one(shop: Shop) -> N
     page.get_by_role("row", name="lost").get_by_role("link", name="1", exact=True).click()
     expect(page.locator(".summary")).to_contain_text("1 job found")
     assert shop.errors == []
+
+
+def test_budget_page_shows_use_and_debtor_and_limit_page_edits_budgets(shop: Shop) -> None:
+    for name in ("/shop/tokens", "/shop/plan"):
+        shop.client.configure(name, shared=True, unit="tokens", rate="1000/h")
+    shop.client.configure("/shop/llm", shared=True, budgets=["/shop/tokens"])
+    shop.client.configure("/shop/ask", uses="/shop/llm")
+    shop.client.put_many([Insert("/shop/ask", {}, group=HOSTILE, cost={"tokens": 900})] * 2)
+    shop.client.claim("/shop/ask", lease="10m")
+    page = shop.open("queues.html")
+    page.get_by_role("link", name="/shop/tokens").click()
+    expect(page.locator(".summary")).to_contain_text("Budget: 1,000 tokens/h")
+    expect(page.locator(".summary")).to_contain_text(f"of the group {HOSTILE}")
+    expect(page.get_by_role("button", name="Pause")).to_have_count(0)
+    page.get_by_role("link", name="/shop/llm").click()
+    expect(page.locator(".summary")).to_contain_text("Shared limit")
+    page.get_by_role("button", name="Settings").click()
+    page.get_by_label("Budgets").fill("/shop/tokens, /shop/plan")
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("row", name="/shop/plan")).to_contain_text("available")
+    assert shop.errors == []
