@@ -127,7 +127,12 @@ class _Finder:
             await read(service, Groups(queue.name)) if 2 * queue.claimable < queue.ready else []
         )
         group = next(iter(groups), GroupStats(""))
-        queue = queue._replace(limit_wait=queue.limit_wait or self._reached_rate_of(queue.uses))
+        if queue.limit_wait is None:
+            queue = queue._replace(limit_wait=self._reached_rate_of(queue.uses))
+        elif (
+            group.limit_wait and group.limit_wait.balance
+        ):  # what holds back all groups comes first
+            group = group._replace(limit_wait=None)
         readable = await reasons.readable_in(service, queue, group)
         if pause := reasons.pause_of(queue, group, now_ms, readable):
             return pause

@@ -394,7 +394,7 @@ def _debt_reason(
     if balance:
         text += f" by {-balance.available:,} {balance.unit} (its rate is {balance.rate})"
     if cause:
-        text += f", above all because of {_job_text(cause)}"
+        text += f", mainly because of {_job_text(cause)}"
     text += f"; the next claim is allowed in {format_duration(wait.until - now_ms)}"
     do = (
         f"to change the rate, which cancels the debt: {settings_command('set', wait.limit, option)}"

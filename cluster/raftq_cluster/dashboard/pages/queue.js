@@ -263,7 +263,7 @@ class Queue extends Page {
           ? bottleneckTable(user, members)
           : empty(`No ${user.toLowerCase()} that you may read uses this ${kind}`,
             `A ${user.toLowerCase()} joins it with its setting “${setting}”.`)}
-          ${budgets.length > 0 && bottleneckTable('Budget', budgets)}
+          ${budgets.length > 0 && html`<div class="foot">${bottleneckTable('Budget', budgets)}</div>`}
         </section>
         <aside class="section" aria-label="Settings">
           <h2>Settings</h2>

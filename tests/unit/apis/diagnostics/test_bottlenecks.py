@@ -234,7 +234,7 @@ async def test_bottlenecks_show_the_use_of_a_budget_and_its_debtor(node: Node) -
         "6,000 tokens/m: 6,000 owed, which is repaid in 1m00s; 60,000 tokens/m for each group"
     )
     assert budget.text == (
-        "the budget /m/tokens is overdrawn by 6,000 tokens (its rate is 6000/m), above all because of"
+        "the budget /m/tokens is overdrawn by 6,000 tokens (its rate is 6000/m), mainly because of"
         " the job long of the group globex; the next claim is allowed in 1m00s"
     )
 
@@ -267,6 +267,8 @@ async def test_reason_names_the_longer_debt_of_the_group(node: Node) -> None:
     reason = await node.reason("/m/c")
     assert reason.text.startswith("the group globex has overdrawn the budget /m/tokens by 8,700")
     assert "--group globex --rate NUMBER/m" in reason.do
+    (row,) = (await ask(node.service, "bottlenecks", exact=["/m/c"])).bottlenecks
+    assert row.code == "rate"  # the whole queue waits for the debt of all groups
 
 
 @pytest.mark.parametrize(("rate", "is_reported"), [("6000/m", False), ("600/h", True)])
