@@ -129,7 +129,7 @@ BUDGETS: Final = Feature(
 )
 LONG_RATES: Final = Feature(3, "A rate can have up to 12 digits.", ("long rate",))
 PRIORITY_IN_LIMITS: Final = Feature(3, "A shared limit starts the highest priority first.")
-NAMES_CAUSES: Final = Feature(3, "Diagnostics name the job that has snoozed a shared limit.")
+NAMES_CAUSES: Final = Feature(3, "Diagnostics name the job that holds back a shared limit.")
 CHILD_STREAMS: Final = Feature(
     3,
     "A child's output can appear in its workflow's stream.",
