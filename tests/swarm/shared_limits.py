@@ -87,7 +87,9 @@ def check_limits(machine: Machine) -> None:
 
 
 def copy_turns(source: Machine, target: Machine) -> None:
-    """Give an imported machine the turns of the limits, which an export does not have."""
+    """Give an imported machine the turns of the limits and the causes of waits, which an export does not have."""
+    for name, cause in source.rate_limits.causes.items():
+        target.rate_limits.store_cause(name, cause)
     for name, limit in target.limits.items():
         old = source.limits[name]
         limit.turn = old.turn and target.queues[old.turn.name]

@@ -187,6 +187,14 @@ def test_every_end_of_an_attempt_takes_a_cost(fields, options) -> None:
     assert debt_ms(table) == 2_000
 
 
+def test_cost_of_one_task_leaves_the_estimate_of_another() -> None:
+    table = table_of(rate="100/s")
+    put(table, 50, 100)
+    first, second = table.claim(A, limit=2)
+    table.do(modify(deletes=[op.Delete(first.id, first.version), deletion(second, "t=200")]))
+    assert debt_ms(table) == 2_000
+
+
 def test_completion_of_a_cancelled_job_takes_a_cost() -> None:
     table, row = in_debt(kind=JOB)
     row = table.change(row, by="ada", options=op.ChangeOptions(cancel="stop"))
