@@ -314,8 +314,9 @@ def queue_document(stats: QueueStats) -> Queue:
 
 def settings_document(row: SettingsRow) -> Settings:
     """Return the document for the settings of a queue pattern."""
-    names = {"budgets": row.budgets.split()} if row.budgets else {}
-    return Settings(**_present_fields(row) | names)
+    document = Settings(**_present_fields(row))
+    document.budgets = row.budget_names or UNSET
+    return document
 
 
 def _present_fields(row: QueueStats | SettingsRow) -> dict[str, Any]:
