@@ -149,6 +149,7 @@ PROGRAMS = (
     Program("batches", "batch_jobs.py", takes_scale=True),
     Program("tenants", "tenants.py", takes_scale=True, is_portable=True),
     Program("limits", "shared_limits.py", is_long=True, takes_scale=True),
+    Program("budgets", "budgets.py", is_long=True, takes_scale=True),
     Program("topics", "topics.py", is_long=True, takes_scale=True),
     Program("progress", "progress.py", is_long=True, takes_scale=True, is_portable=True),
     Program("claim-order", "claim_order.py", is_long=True, takes_scale=True, takes_beside=True),

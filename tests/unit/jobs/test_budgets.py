@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from tests.support.apps.llm_provider import Provider, simulate
 
 import raftq
 from raftq.testing import InMemoryApp, MemoryQueue
@@ -70,6 +71,15 @@ def test_budget_starts_as_many_jobs_as_their_real_costs_allow(real, starts):
         assert len(calls) == starts
         jobs.advance("5m")
         assert len(calls) == 8
+
+
+@pytest.mark.slow
+@pytest.mark.adds_no_coverage
+def test_budget_uses_allowance_of_provider_without_refusal():
+    provider = Provider()
+    simulate(provider, "30000/m", seed=0, minutes=4)
+    assert provider.refusals == 0
+    assert provider.share_used(minutes=4) >= 0.95
 
 
 def test_cost_gets_all_arguments_however_they_are_passed():

@@ -22,6 +22,10 @@ START = datetime(2030, 1, 1, 2, 45, tzinfo=UTC)  # the nightly schedules run at 
 MINUTES_BETWEEN_REQUESTS = 15  # longer than any check waits before it warns
 
 
+def use_assistant(example, number):
+    example.chat.options(group=f"tenant-{number % 2}").enqueue("why " * 2_000)
+
+
 def use_bank(example, number):
     if number == 0:
         example.open_account("ada", 5_000)
