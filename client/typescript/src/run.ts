@@ -162,10 +162,11 @@ export class Run {
     }
   }
 
-  /** Refunds a call that the API has refused, unless the job has charged something. Returns the snooze to commit. */
+  /** Returns the snooze to commit. The node refunds the estimate only for a snooze of the limit, not a narrowed one. */
   #afterSnooze(snooze: Snooze): Snooze {
-    if (snooze.scope === "limit" || snooze.scope === "limit_group") this.#cost ??= refundOf(this.#task.cost);
-    return snooze.scope === "limit" ? this.#services.refusals.narrowed(this.#task.id, snooze) : snooze;
+    const narrowed = snooze.scope === "limit" ? this.#services.refusals.narrowed(this.#task.id, snooze) : snooze;
+    if (narrowed !== snooze) this.#cost ??= refundOf(this.#task.cost);
+    return narrowed;
   }
 
   #charge(cost: Cost): void {

@@ -173,24 +173,27 @@ async def test_charge_counts_after_timeout_cancellation_and_shutdown(timeout, in
     assert await costs_of(support, {}, interrupt=interrupt) == [{"tokens": 7}]
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("error", "cost"),
+    ("error", "is_refunded"),
     [
-        (raftq.Snooze("1h", scope="limit"), {"tokens": 0}),
-        (raftq.Snooze("1h", scope="limit_group"), {"tokens": 0}),
-        (ConnectionError(), {"tokens": 0}),
-        (raftq.Snooze("1h"), None),
-        (ValueError(), None),
+        (raftq.Snooze("5s", scope="limit"), True),
+        (raftq.Snooze("5s", scope="limit_group"), True),
+        (ConnectionError(), True),
+        (raftq.Snooze("5s"), False),
+        (raftq.RetryError(delay="5s"), False),
     ],
 )
-async def test_estimate_is_refunded_only_if_api_has_refused(error, cost):
-    async def ask():
-        raise error
+def test_estimate_is_refunded_only_if_api_has_refused(error, is_refunded):
+    def ask():
+        if errors:
+            raise errors.pop()
 
-    support = Support(pause_on=ConnectionError)
-    support.job(ask)
-    assert await costs_of(support, {}) == [cost]
+    support, errors = Support(pause_on=ConnectionError), [error]
+    function = support.job(ask, cost=lambda: {"tokens": 1_000}, keep="1h")
+    with InMemoryApp(support.app) as jobs:
+        job = function.enqueue()
+        jobs.advance("6s")
+        assert (job.status().state == "finished") == is_refunded
 
 
 @pytest.mark.asyncio

@@ -1,7 +1,8 @@
 """Watch how the calls of a function with a shared limit end. Other functions do not pay for that.
 
 - ``Snooze`` with the scope ``limit`` holds back only its own job if the :class:`OutageDetector` blames that job.
-- A call that the API has refused costs nothing, unless the job has charged something.
+- A call that the API has refused costs nothing, unless the job has charged something. The nodes refund a snooze of
+  the limit, but cannot tell one that was narrowed to its job from any other.
 - The charges of a batch's jobs together replace the estimates of all of them, because an API bills the whole call.
 
 This wraps the worker's handler, so it also sees a ``Snooze`` that a middleware raises, or that a batch returns.
@@ -81,20 +82,24 @@ class _Call:
         return [context]
 
     def _after_error(self, jobs: Sequence[Context], error: BaseException) -> BaseException:
-        """Refund a refused call, and return the exception with which its jobs end."""
+        """Return the exception with which the jobs of a failed call end."""
         snooze = only_error(error)
-        if not isinstance(snooze, Snooze):
-            return error
-        if isinstance(snooze, Outage) or snooze.scope in ("limit", "limit_group"):
-            for job in jobs:
-                if not (charges := channel_of(job).charges):
-                    charges.append(dict.fromkeys(self._units or job.task.cost, 0))
-        if isinstance(snooze, Outage) or snooze.scope != "limit":
-            return error
-        if self._outages.note_refusal([job.task.id for job in jobs]) == "limit":
-            return error
-        # A new exception, because the function may raise the same object for other jobs.
-        return Snooze(snooze.delay_ms / 1_000, reason=snooze.reason)
+        if isinstance(snooze, Outage):
+            self._refund(jobs)
+        elif (
+            isinstance(snooze, Snooze)
+            and snooze.scope == "limit"
+            and self._outages.note_refusal([job.task.id for job in jobs]) == "job"
+        ):
+            self._refund(jobs)
+            # A new exception, because the function may raise the same object for other jobs.
+            return Snooze(snooze.delay_ms / 1_000, reason=snooze.reason)
+        return error
+
+    def _refund(self, jobs: Sequence[Context]) -> None:
+        for job in jobs:
+            if not (charges := channel_of(job).charges):
+                charges.append(dict.fromkeys(self._units or job.task.cost, 0))
 
 
 def _share_charges(jobs: Sequence[Context]) -> None:
