@@ -137,6 +137,7 @@ def test_snooze_of_limit_is_narrowed_wherever_it_comes_from(way):
     assert snooze.scope == "limit"
 
 
+@pytest.mark.slow
 def test_snooze_of_limit_still_keeps_backlog_from_api_with_exhausted_quota():
     partner, calls = Partner(rate="10/s"), Counter()
 

@@ -1,6 +1,7 @@
 """``app.budget``, ``cost=`` and ``charge``: what producers and workers tell the nodes about costs."""
 
 import asyncio
+import time
 
 import pytest
 from tests.support.apps.llm_provider import Provider, simulate
@@ -18,6 +19,7 @@ class Support:
         self.app = raftq.App("/support")
         self.tokens = self.app.budget("tokens", unit="tokens", rate="600/m")
         self.llm = self.app.limit("llm", budgets=[self.tokens], **options)
+        self.has_begun = asyncio.Event()
 
     def job(self, function, **options):
         options = {"name": "ask", "uses": self.llm, "cost": lambda *_: {"tokens": 100}} | options
@@ -48,7 +50,7 @@ async def costs_of(support, *values, interrupt=None, **options):
         worker = support.app.worker(client=client, **options)
         serving = asyncio.create_task(worker.serve())
         if interrupt is not None:
-            await asyncio.sleep(1)
+            await support.has_begun.wait()
             await interrupt(client, worker)
         costs = [await cluster.costs.get() for _ in values]
         worker.stop_now()
@@ -163,6 +165,7 @@ async def stop(_client, worker):
 async def test_charge_counts_after_timeout_cancellation_and_shutdown(timeout, interrupt):
     async def ask():
         charge(3)
+        support.has_begun.set()
         try:
             await asyncio.sleep(3_600)
         finally:
@@ -171,6 +174,22 @@ async def test_charge_counts_after_timeout_cancellation_and_shutdown(timeout, in
     support = Support()
     support.job(ask, timeout=timeout)
     assert await costs_of(support, {}, interrupt=interrupt) == [{"tokens": 7}]
+
+
+@pytest.mark.asyncio
+@pytest.mark.real_time
+async def test_charge_counts_after_shutdown_has_interrupted_thread():
+    def ask():
+        try:
+            loop.call_soon_threadsafe(support.has_begun.set)
+            while True:
+                time.sleep(0.001)
+        finally:
+            charge(7)
+
+    support, loop = Support(), asyncio.get_running_loop()
+    support.job(ask)
+    assert await costs_of(support, {}, interrupt=stop) == [{"tokens": 7}]
 
 
 @pytest.mark.parametrize(
