@@ -163,7 +163,7 @@ def _limits_of(
     apps: Sequence[WorkerApp], served: Mapping[str, JobDefinition], *, is_partial: bool
 ) -> list[Limit | Budget]:
     """Return the limits and budgets that a worker stores: those that its functions use, and without ``only`` all."""
-    used = [limit for function in served.values() if (limit := spec_of(function).config.limit)]
+    used = [uses for function in served.values() if (uses := spec_of(function).config.limit)]
     declared = (
         [] if is_partial else [limit for app in apps for limit in app_state(app).limits.values()]
     )
