@@ -7,12 +7,16 @@ get any. The price is that each limit of a budget can overdraw it by one task.
 A limit's debt is stored like a bucket, under the limit's name. It never outlasts the debts of its budgets.
 """
 
-from raftq.wire.durations import HOUR_MS
+from typing import Final
+
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.budgets import SUFFIX, key_of, latest_us
 from raftq_cluster.core.tables.indexes.rate_tokens import group_key
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.transitions import queue_controls
+
+# A dropped bucket is full, so each is kept for as long as the slowest one needs to fill.
+_REFILL_MS: Final = 1_800_000
 
 
 def add(state: State, limit: str, group: str | None, until_us: int) -> None:
@@ -71,6 +75,5 @@ def _release(state: State, name: str, group: str | None, until_us: int) -> None:
 
 
 def _store(state: State, name: str, group: str | None, until_us: int) -> None:
-    # A dropped bucket is full, so keep it for as long as the slowest one needs to fill.
-    state.rate_limits.store_budget(key_of(name, group), until_us, until_us // 1_000 + HOUR_MS // 2)
+    state.rate_limits.store_budget(key_of(name, group), until_us, until_us // 1_000 + _REFILL_MS)
     queue_controls.touch_limit(state, name, group)

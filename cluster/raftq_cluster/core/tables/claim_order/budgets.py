@@ -12,15 +12,13 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, Protocol
 
-from raftq.wire.durations import DAY_MS
-
 # Ends the name of each bucket of a budget or a debt. No queue or group has a tab in its name, so none can share such a
 # bucket. The slash keeps the prefix of a name without further slashes.
 SUFFIX: Final = "/\t"
 _PERIODS_US: Final = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000}
 _SAVED_PARTS: Final = 2  # a bucket holds this fraction of one period's allowance
 # The most that one task is charged. So claims never reach ``_LATEST_US``, and a refund never exceeds its charge.
-_MAX_CHARGE_US: Final = 400 * DAY_MS * 1_000
+_MAX_CHARGE_US: Final = 400 * 86_400_000_000
 _LATEST_US: Final = 2**62  # keeps a bucket within 64 bits
 
 

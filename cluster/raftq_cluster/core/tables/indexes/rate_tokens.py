@@ -18,7 +18,6 @@ although their token is due.
 from collections.abc import Iterator
 from typing import Final
 
-from raftq.wire.durations import DAY_MS, MINUTE_MS
 from raftq.wire.names import prefix_of
 from raftq_cluster.core.outcomes import Cause
 from raftq_cluster.core.tables.claim_order.budgets import SUFFIX
@@ -34,7 +33,8 @@ _LARGE_DIVISOR: Final = 100
 # The most token buckets that one log entry drops, and the most queues that it wakes (about 1 ms of work).
 _MAX_STEPS: Final = 1_000
 # A full table evicts the buckets that it would drop first. So a budget's own bucket is kept beyond its groups'.
-_BUDGET_KEPT_MS: Final = 7 * DAY_MS
+_BUDGET_KEPT_MS: Final = 7 * 86_400_000
+_MINUTE_MS: Final = 60_000
 _CAUSE_SUFFIX: Final = SUFFIX + "cause"
 
 
@@ -166,7 +166,9 @@ class RateLimits:
 
     def store_budget(self, name: str, empty_at_us: int, full_ms: int) -> None:
         """Like ``store_bucket``, for a budget or a debt. The end is rounded up, so that most calls sort nothing."""
-        until_ms = (full_ms // MINUTE_MS + 1) * MINUTE_MS + (0 if " " in name else _BUDGET_KEPT_MS)
+        until_ms = (full_ms // _MINUTE_MS + 1) * _MINUTE_MS + (
+            0 if " " in name else _BUDGET_KEPT_MS
+        )
         if not self._buckets.renumber(name, until_ms, empty_at_us):
             self.store_bucket(name, empty_at_us, until_ms)
 
