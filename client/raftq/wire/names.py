@@ -27,6 +27,8 @@ _DEAD_LETTER_SUFFIX: Final = "/err"
 _DONE_SUFFIX: Final = "/done/gc=0"
 SCHEDULES_SUFFIX: Final = "/raftq-schedules"
 TOPICS: Final = "raftq-topics"  # a topic is the queue ``APP/raftq-topics/NAME``
+# The start of the refusal of a request that needs a newer log format.
+NEEDS_UPGRADE: Final = "off until you run 'raftq cluster upgrade'"
 # The ``reason_code`` of a signal whose sender is a token.
 FROM_TOKEN: Final = "token"  # noqa: S105 - no secret
 FUNCTIONS_SUFFIX: Final = "/raftq-functions"  # of the namespace with an app's function records

@@ -23,11 +23,18 @@ from raftq.jobs.functions import with_inherited
 from raftq.jobs.handles import ref_of
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Insert, Task
-from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD, NEEDS_UPGRADE
+from raftq.wire.diagnosis import CHILD_IN_OTHER_SHARD
 from raftq.wire.job_header import VALIDATED
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.journal import entries as wire
-from raftq.wire.names import CLEANUP_HEADER, FAILURE_CODES, SHIELD_HEADER, done_queue, is_done_queue
+from raftq.wire.names import (
+    CLEANUP_HEADER,
+    FAILURE_CODES,
+    NEEDS_UPGRADE,
+    SHIELD_HEADER,
+    done_queue,
+    is_done_queue,
+)
 from raftq.wire.sizes import MAX_VALUE_BYTES
 from raftq.wire.task_logs import LogRecord
 from raftq.worker.exceptions import Reject

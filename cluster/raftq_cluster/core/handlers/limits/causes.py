@@ -7,13 +7,12 @@ Snapshots have the causes, but exports and moved prefixes do not.
 
 from typing import Final
 
-from raftq.wire.durations import HOUR_MS
 from raftq_cluster.core.outcomes import Cause
 from raftq_cluster.core.rules import NAMES_CAUSES
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task import Task
 
-MAX_AGE_MS: Final = HOUR_MS
+MAX_AGE_MS: Final = 3_600_000
 
 
 def note(state: State, name: str, task: Task, until_ms: int) -> None:
