@@ -1,6 +1,7 @@
 """Budgets and costs together with the node's other features."""
 
 import pytest
+from msgspec import UNSET
 from tests.support.in_process.services import ask, started, token
 from tests.support.in_process.shard_pair import joined_shards, moved
 from tests.support.in_process.topics import MAIL, topic_node
@@ -76,7 +77,7 @@ async def test_limit_draws_on_a_budget_only_with_admin_on_both():
     "cost", [{"T": 1}, {"a b": 1}, {"t": -1}, {"t": 10**12 + 1}, dict.fromkeys("abcde", 1)]
 )
 async def test_invalid_cost_is_refused(cost):
-    with pytest.raises(MalformedError, match="Expected"):
+    with pytest.raises(MalformedError, match=r"Expected|a unit has"):
         await ask(None, "modify", inserts=[{"queue": QUEUE, "cost": cost}])
 
 
@@ -122,11 +123,23 @@ async def test_export_keeps_debt_and_cost(rate):
 
 
 @pytest.mark.asyncio
-async def test_copy_has_the_cost_of_its_message():
+async def test_copy_has_the_cost_of_its_message_only_in_the_prefix_of_the_topic():
     async with topic_node() as node:
-        await node.subscribe(MAIL)
+        await node.subscribe("/shop/ask", MAIL)
         await node.publish({}, cost={"t": 7})
-        assert [task.cost for task in await node.tasks(MAIL)] == [{"t": 7}]
+        assert [task.cost for task in await node.tasks("/shop/ask")] == [{"t": 7}]
+        (foreign,) = await node.tasks(MAIL)
+        assert not foreign.cost
+
+
+@pytest.mark.asyncio
+async def test_replay_has_the_cost_of_its_message_only_in_the_prefix_of_the_topic():
+    async with topic_node() as node:
+        (message,) = await node.publish({}, cost={"t": 7}, kind="job", keep_ms=60_000)
+        for queue, cost in [("/shop/ask", {"t": 7}), (MAIL, UNSET)]:
+            await node.subscribe(queue)
+            await node.ask("rerun", id=message.id, to=queue)
+            assert [task.cost for task in await node.tasks(queue)] == [cost]
 
 
 @pytest.mark.parametrize("keep", [None, "1h"])

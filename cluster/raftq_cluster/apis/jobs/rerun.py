@@ -35,7 +35,7 @@ from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.jobs import fields_of
 from raftq_cluster.service.protocol.long_replies import compute
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.topics.delivery import fields_of_copy
+from raftq_cluster.service.topics.delivery import fields_of_copy, inherits_cost
 from raftq_cluster.service.topics.stored import check_subscription
 
 _KEY_BYTES: Final = 16
@@ -116,11 +116,12 @@ async def _find_copy(call: Call, client: ServiceApi, queue: str, key: str) -> tu
 
 
 def _as_copy(insert: wire.Insert, topic: str) -> wire.Insert:
-    """Replace the headers of a message by those of its copies."""
+    """Replace the headers and the cost of a message by those of its copy."""
     job_header = fields_of(insert.job_header or b"")
     optional = fields_of_copy(topic, json.encode(insert.headers), job_header)
     headers = json.decode(headers_of(optional) or b"{}")
-    return replace(insert, headers=headers, job_header=Raw(loaded(job_header_of(optional))))
+    copy = replace(insert, headers=headers, job_header=Raw(loaded(job_header_of(optional))))
+    return copy if inherits_cost(topic, insert.queue) else replace(copy, cost=UNSET)
 
 
 async def _source_and_insert(

@@ -17,7 +17,7 @@ from msgspec import MsgspecError, Raw, json
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import MAX_LOG_BYTES
 from raftq.wire.job_header import EXPECTED, META, OWED, TOPIC
-from raftq.wire.names import MAX_ATTEMPT, RESERVED_HEADER_PREFIX, SHIELD_HEADER
+from raftq.wire.names import MAX_ATTEMPT, RESERVED_HEADER_PREFIX, SHIELD_HEADER, prefix_of
 from raftq.wire.subscriptions import MAX_SUBSCRIBERS, NO_SUBSCRIBER
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import (
@@ -121,7 +121,7 @@ class Message:
         row = self.row
         expires_ms = self._expires_at and self._expires_at - self._subscribers.now_ms
         optional = fields_of_copy(row.queue, headers_of(row.optional), self._header, expires_ms)
-        optional = with_fields(optional, cost=cost_of(row.optional))
+        with_cost = with_fields(optional, cost=cost_of(row.optional))
         copies = [
             op.Insert(
                 queue,
@@ -131,7 +131,7 @@ class Message:
                 priority=row.priority,
                 is_new_id=True,
                 group=row.group,
-                optional=optional,
+                optional=with_cost if inherits_cost(row.queue, queue) else optional,
             )
             for queue in self.owed
             if queue in to
@@ -176,13 +176,18 @@ class Message:
         return op.Change(row.id, row.version, None, op.DELAY, keep_ms, options=options)
 
 
+def inherits_cost(topic: str, queue: str) -> bool:
+    """Return whether a subscriber's copy gets its message's cost. No publisher may spend another team's budgets."""
+    return prefix_of(queue) == prefix_of(topic)
+
+
 def fields_of_copy(
     topic: str, headers: bytes, job_header: dict[str, Raw], expires_ms: int = 0
 ) -> OptionalTuple:
     """Return the optional fields of a copy of a message with these headers.
 
-    A copy also has the message's value, encoding, priority, group and cost. Its kind and ``keep`` are those that the
-    subscriber has declared.
+    A copy also has the message's value, encoding, priority and group; see ``inherits_cost`` for its cost. Its kind and
+    ``keep`` are those that the subscriber has declared.
     """
     if RESERVED_HEADER_PREFIX.encode() in headers:
         # raftq's own headers concern only the message. But the copies of a cleanup stay shielded.
