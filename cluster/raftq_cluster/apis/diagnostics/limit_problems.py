@@ -34,7 +34,9 @@ async def limit_problems(
     for queue in queues:
         wait = None if queue.paused else queue.limit_wait
         if wait and (wait.setting != "rate" or wait.until > now_ms + PROGRESS_MS):
-            waiting[wait.limit].append(queue)
+            # A budget that the client may not read is reported under the name of the queue's limit.
+            is_hidden = wait.balance and not await service.allows(READ, wait.limit)
+            waiting[(queue.uses or queue.name) if is_hidden else wait.limit].append(queue)
     node = service.with_permissions(READ, EVERYWHERE)
     users = LimitUsers(await read(node, AllSettings()) if waiting else [])
     problems = []
@@ -89,7 +91,10 @@ async def _long_wait(
     held_back: Sequence[QueueStats],
     now_ms: int,
 ) -> Problem | None:
-    """Report a pause behind which tasks have waited long, or snoozes or a debt during which no task ends."""
+    """Report a pause behind which tasks have waited long, or snoozes or a debt during which no task ends.
+
+    ``members`` begins with the limit or budget for which it is reported.
+    """
     since = min(queue.oldest_ready_at or now_ms for queue in held_back)
     if since >= now_ms - LATE_MS:
         return None
@@ -108,7 +113,7 @@ async def _long_wait(
     )
     if since >= now_ms - PROGRESS_MS:
         return None
-    what = f"The queues that use {wait.limit} make no progress"
+    what = f"The queues that use {members[0]} make no progress"
     why = f"Tasks are due, but none ends: {reason.text}."
     do = f"check the {'costs of the jobs' if wait.balance else 'dependency'}; {reason.do}"
     return Problem(kind="no_progress", what=what, why=why, do=do, since=since)

@@ -365,7 +365,8 @@ def limit_of(
 def shared_reason(wait: LimitWait, now_ms: int, readable: Container[str]) -> Reason:
     """Describe how a shared limit or a budget holds tasks back.
 
-    Leave out its values and reasons unless it is ``readable``, and the task that is the cause unless its queue is.
+    Leave out its values and reasons unless it is ``readable``, and the task that is the cause unless its queue is. A
+    queue's settings name its limit but not the budgets, so also leave out the name of a budget that is not readable.
     """
     is_readable = wait.limit in readable
     cause = wait.cause if wait.cause and wait.cause.queue in readable else None
@@ -387,18 +388,18 @@ def shared_reason(wait: LimitWait, now_ms: int, readable: Container[str]) -> Rea
 def _debt_reason(
     wait: LimitWait, balance: Balance | None, cause: Cause | None, now_ms: int
 ) -> Reason:
-    text, option = f"the budget {wait.limit} is overdrawn", "--rate NUMBER/m"
+    budget = f"the budget {wait.limit}" if balance else "a budget of the shared limit"
+    text, option = f"{budget} is overdrawn", "--rate NUMBER/m"
     if wait.group is not None:
-        text = f"{group_text(wait.group)} has overdrawn the budget {wait.limit}"
+        text = f"{group_text(wait.group)} has overdrawn {budget}"
         option = f"--group {quoted(wait.group)} {option}"
+    do = "ask an operator to change its rate, which cancels the debt"
     if balance:
         text += f" by {-balance.available:,} {balance.unit} (its rate is {balance.rate})"
+        do = f"to change the rate, which cancels the debt: {settings_command('set', wait.limit, option)}"
     if cause:
         text += f", mainly because of {_job_text(cause)}"
     text += f"; the next claim is allowed in {format_duration(wait.until - now_ms)}"
-    do = (
-        f"to change the rate, which cancels the debt: {settings_command('set', wait.limit, option)}"
-    )
     task = cause.id if cause else ""
     return Reason(code=wait.setting, text=text, do=do, until=wait.until, task=task)
 

@@ -255,10 +255,36 @@ async def test_debt_shows_each_token_only_what_it_may_read(node: Node) -> None:
     await overdraw(node, rate="6000/m")
     (row,) = (await ask(node.reader_of("/m/tokens"), "bottlenecks")).bottlenecks
     assert (row.members, "6,000 tokens" in row.text, "job" in row.text) == ([], True, False)
-    plain = "the budget /m/tokens is overdrawn; the next claim is allowed in 1m00s"
+    plain = "a budget of the shared limit is overdrawn; the next claim is allowed in 1m00s"
     (row,) = (await ask(node.reader_of("/m/api"), "bottlenecks")).bottlenecks
     reason = await ask(node.reader_of("/m/b"), "reason", id="b0")
     assert (row.text, reason.text, reason.task) == (plain, plain, "")
+
+
+@pytest.mark.parametrize("rate", ["rate", "rate_per_group"])
+async def test_diagnostics_name_no_budget_that_the_token_may_not_read(
+    node: Node, rate: str
+) -> None:
+    await overdraw(node, **{rate: "600/h"})
+    await node.service.run([modify(inserts=[op.Insert("/m/c", "next", group="globex")])])
+    await node.problems_after(2 * LATE_MS)
+    reader = node.reader_of("/m/c")
+    for verb, fields in [
+        ("reason", {"id": "next"}),
+        ("groups", {"queue": "/m/c"}),
+        ("bottlenecks", {"exact": ["/m/c"]}),
+        ("problems", {}),
+    ]:
+        assert "/m/tokens" not in repr(await ask(reader, verb, **fields))
+    assert "a budget" in (await ask(reader, "reason", id="next")).text
+
+
+async def test_problems_report_a_hidden_budget_for_its_limit(node: Node) -> None:
+    await overdraw(node, rate="600/h")
+    await node.problems_after(2 * LATE_MS)
+    _, problems = await find_problems(node.reader_of("/m/a"))
+    assert [(row.kind, row.queue) for row in problems] == [("no_progress", "/m/api")]
+    assert "/m/tokens" not in repr(problems)
 
 
 async def test_reason_names_the_longer_debt_of_the_group(node: Node) -> None:
