@@ -90,7 +90,7 @@ def decode(body: bytes, type_: type[T]) -> T:
 def bad_field(reason: str, type_: type) -> MalformedError:
     """Turn msgspec's validation message into an error that names the field, and its allowed values or its limit."""
     # For example, "Expected `int` - at `$.inserts[0].at`" is about the field "inserts[0].at", whose name is "at".
-    message, _, path = reason.partition(" - at `$")
+    message, _, path = reason.replace(" - at `key` in `$", " - at `$").partition(" - at `$")
     field = path.removesuffix("`").removeprefix(".")
     name = field.rpartition(".")[2].partition("[")[0]
     limit, limit_name = 0, ""
@@ -98,6 +98,10 @@ def bad_field(reason: str, type_: type) -> MalformedError:
         message = "must not be empty"
     elif "unknown field" in message or message.startswith("Invalid enum value"):
         message += _hint(message, _allowed_names(field, type_))
+    elif name in ("unit", "cost") and "matching regex" in message:
+        message = (
+            "a unit has 1 to 32 characters: a letter from a to z, then such letters, digits or _"
+        )
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
         # The limit is in bytes. The decoder counts characters, and so catches only texts that are certainly too long.
         limit, limit_name = int(message.split()[-1]), _LIMITS[name]

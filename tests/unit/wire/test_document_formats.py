@@ -196,3 +196,16 @@ def test_value_text_keeps_json_verbatim(text: bytes) -> None:
 def test_decode_rejects_unknown_field_named_like_path() -> None:
     error = malformed(b'{"x - at `$.foo.bar":1}', wire.ModifyRequest)
     assert "unknown field" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("body", "type_", "field"),
+    [
+        (b'{"inserts":[{"queue":"q","cost":{"T":1}}]}', wire.ModifyRequest, "inserts[0].cost"),
+        (b'{"pattern":"q","unit":"T"}', ConfigureRequest, "unit"),
+    ],
+)
+def test_invalid_unit_is_explained_with_its_field(body, type_, field):
+    with pytest.raises(MalformedError, match="a unit has 1 to 32 characters") as raised:
+        decode(body, type_)
+    assert raised.value.field == field
