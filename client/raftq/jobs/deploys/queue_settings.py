@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import Overloaded, PermissionDenied
+from raftq.errors import InvalidRequest, Overloaded, PermissionDenied
 from raftq.jobs.deploys.declarations import BOUNDS, Declaration, SettingsInCode, shared_in
 from raftq.jobs.history import warn_about_retention, write_retention
 from raftq.safe_text.command_line import command_line, options_of
@@ -65,6 +65,7 @@ async def write_settings(
     Raises:
         PermissionDenied: a function declares limits, but the client's access token does not allow reading or changing
             the queue settings.
+        InvalidRequest: a budget would get the name of a shared limit, or something else the name of a budget.
     """
     try:
         rows = {row.pattern: row for row in await client.settings()}
@@ -75,6 +76,7 @@ async def write_settings(
             if (history_ms := declaration.record.history_ms) is not None:
                 warn_about_retention(error, declaration.queue, history_ms)
         return {}
+    _check_kinds(declared, rows)
     written = {}
     unreadable = _unreadable(declared, rows)
     for declaration in sorted(declared, key=lambda each: (not each.is_budget, not each.is_limit)):
@@ -96,6 +98,19 @@ async def write_settings(
         if stored | changes != stored:
             written[declaration] = changes
     return written
+
+
+def _check_kinds(declared: SettingsInCode, rows: dict[str, Settings]) -> None:
+    """Refuse to mix the rates of a budget, which count its unit, with rates that count starts."""
+    for declaration in declared:
+        name, row = declaration.queue, rows.get(declaration.queue)
+        if row and row.shared and declaration.limits and bool(row.unit) != declaration.is_budget:
+            kind = "budget" if row.unit else "shared limit"
+            removal = command_line("raftq queues set", name, options="--clear")
+            raise InvalidRequest(
+                f"{name} is stored as a {kind}, but this code uses that name for something else: choose another name,"
+                f" or remove the {kind} once nothing uses it: {removal}"
+            )
 
 
 def _unreadable(declared: SettingsInCode, rows: dict[str, Settings]) -> set[str]:

@@ -170,6 +170,28 @@ async def test_code_without_budgets_removes_them_from_limit(client):
     assert (await settings(client))[LIMIT] == {"shared": True, "rate": "5/s"}
 
 
+@pytest.mark.parametrize("kind", ["job", "limit"])
+async def test_code_that_reuses_name_of_budget_leaves_budget_unchanged(client, kind):
+    await start(client, code_with_budget("9/m"))
+    before, app = await settings(client), raftq.App("/market")
+    if kind == "job":
+        app.job(name="tokens", rate="5/s")(lambda: 0)
+    else:
+        app.job(name="refund", uses=app.limit("tokens", rate="5/s"))(lambda: 0)
+    with pytest.raises(InvalidRequest, match=f"{TOKENS} is stored as a budget.*{TOKENS} --clear"):
+        await start(client, app)
+    assert await settings(client) == before
+    await client.configure(LIMIT, budgets=None)
+    await client.configure(TOKENS, shared=None, unit=None, rate=None)
+    assert await start(client, app) == set()
+
+
+async def test_budget_does_not_take_over_limit_whose_plans_count_starts(client):
+    await client.configure(TOKENS, shared=True, rate="5/s")
+    with pytest.raises(InvalidRequest, match=f"{TOKENS} is stored as a shared limit"):
+        await start(client, code_with_budget("9/m"))
+
+
 async def test_worker_holds_function_until_its_budget_is_stored(client, cluster):
     cluster.fail_next("configure", Overloaded("too many settings"))
     assert await start(client, code_with_budget("9/m")) == {TOKENS, LIMIT, REFUND}
