@@ -32,5 +32,7 @@ def note_debt(state: State, budget: str, task: Task, before_us: int, after_us: i
     now_us = state.now_ms * 1_000
     old = state.rate_limits.causes.get(budget)
     old_part_us = max(0, min(old.until * 1_000, before_us) - now_us) if old else 0
-    if after_us - max(before_us, now_us) > old_part_us:
+    # A debt can outlast the memory of its cause. What is owed beyond that time counts as one earlier charge.
+    forgotten_us = before_us - now_us - MAX_AGE_MS * 1_000
+    if after_us - max(before_us, now_us) > max(old_part_us, forgotten_us):
         note(state, budget, task, after_us // 1_000)

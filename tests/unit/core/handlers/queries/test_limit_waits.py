@@ -86,6 +86,19 @@ def test_cause_is_forgotten_after_an_hour_of_debt() -> None:
     assert (cause_of(table), table.machine.rate_limits.causes) == (None, {})
 
 
+@pytest.mark.parametrize("age_ms", [MAX_AGE_MS - 1, MAX_AGE_MS])
+def test_small_charge_is_not_blamed_for_a_debt_that_outlasts_its_cause(age_ms) -> None:
+    table = table_of(10, rate="100/s")
+    finish(table, table.claim_one(A), 10**9)
+    table.insert(A, "waiting")
+    table.configure("/m/rare", shared=True, budgets=BUDGET)
+    table.configure("/m/b", uses="/m/rare")
+    table.insert("/m/b", "small", optional=with_fields((), cost="t=10"))
+    table.pass_ms(age_ms)
+    assert table.claim_one("/m/b").id == "small"
+    assert cause_of(table) != "small"
+
+
 @pytest.mark.parametrize(("rate", "name"), [("1/s", BUDGET), ("1/m", LIMIT)])
 def test_wait_is_for_the_rate_or_the_debt_that_lasts_longer(rate, name) -> None:
     table = table_of(250, 250, rate="100/s", limit_rate=rate)
