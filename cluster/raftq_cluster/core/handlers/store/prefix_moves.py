@@ -189,7 +189,7 @@ def _drop(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
 def drop_some(state: State) -> None:
     """Delete up to ``MAX_DROPPED`` tasks or docs of a prefix that is ``DROPPING``.
 
-    When none are left, delete its pauses, plans and settings. Idempotency keys stay until they expire.
+    When none are left, delete its pauses, plans, settings and debts. Idempotency keys stay until they expire.
     """
     prefix = state.prefixes.dropping[0]
     if _drop_tasks(state, prefix) or _drop_docs(state, prefix):
@@ -201,6 +201,7 @@ def drop_some(state: State) -> None:
     for setting in state.settings.rows():
         if prefix_of(setting.pattern) == prefix:
             state.settings.put(SettingsRow(setting.pattern), state.rules)
+    state.rate_limits.drop_budgets(prefix)
     # An empty queue can still have a counter for its serials (integer task ids). Drop this prefix's counters. The other
     # shard goes on assigning serials, so these counters would be too low if the prefix moved back here.
     for name in [name for name in state.numbered_queues.kept if prefix_of(name) == prefix]:

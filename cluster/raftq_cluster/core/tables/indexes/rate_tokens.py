@@ -172,6 +172,13 @@ class RateLimits:
         if not self._buckets.renumber(name, until_ms, empty_at_us):
             self.store_bucket(name, empty_at_us, until_ms)
 
+    def drop_budgets(self, prefix: str) -> None:
+        """Forget the budgets, debts and causes of a prefix that has left. Other buckets soon expire by themselves."""
+        for name, _ in self._by_prefix.get(prefix, Deadlines()).copied_items():
+            if SUFFIX in name:
+                self._remove_bucket(name)
+                self.throttled.remove(name.removesuffix(SUFFIX))
+
     def _remove_bucket(self, name: str) -> None:
         if name not in self._buckets:
             return

@@ -18,6 +18,7 @@ from tests.support.state_machine.task_table import (
     target,
 )
 
+from raftq.wire.durations import DAY_MS
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.core import dialect_operations as dialect
@@ -182,6 +183,26 @@ def test_move_keeps_order_limits_dependencies_docs_and_counters():
     assert new.machine.docs.find("/ns", "d") is not None
     assert (old.machine.usage(), old.machine.settings.rows()) == ((0, 0, 0, 0), [])
     assert move(new, old, epoch=3).enq("//ns/numbered").serial == 3
+
+
+@pytest.mark.parametrize("rate", ["rate", "rate_per_group"])
+def test_move_leaves_no_debt_that_could_return_with_the_prefix(rate):
+    old = DocTable()
+    old.configure("/ns/tokens", shared=True, unit="t", **{rate: "1/h"})
+    old.configure("/ns/limit", shared=True, budgets="/ns/tokens")
+    old.configure("/ns/q", uses="/ns/limit")
+    for _ in range(2):
+        old.insert("/ns/q", group="g", optional=OptionalFields(cost="t=9000"))
+    old.delete(old.claim_one("/ns/q"))
+    new = move(old)
+    assert not new.claim("/ns/q")
+    assert not old.machine.rate_limits.has_buckets()
+    assert not old.machine.rate_limits.throttled
+    assert new.do(change_settings("/ns/tokens", **{rate: "2/h"})) == Done()
+    for table in (new, old):
+        table.pass_ms(0)
+        table.pass_ms(8 * DAY_MS)
+    assert move(new, old, epoch=3).claim("/ns/q")
 
 
 def test_move_leaves_other_prefixes_alone_and_accepts_a_repeated_set():
