@@ -1,7 +1,6 @@
 """``app.budget``, ``cost=`` and ``charge``: what producers and workers tell the nodes about costs."""
 
 import asyncio
-import time
 
 import pytest
 from tests.support.apps.llm_provider import Provider, simulate
@@ -183,7 +182,7 @@ async def test_charge_counts_after_shutdown_has_interrupted_thread():
         try:
             loop.call_soon_threadsafe(support.has_begun.set)
             while True:
-                time.sleep(0.001)
+                pass  # until the worker interrupts this thread
         finally:
             charge(7)
 
