@@ -11,6 +11,8 @@ because the older tasks of their queue would only be refused.
 
 A leading run that only waits, for a timer or for a worker, must not stop the others. So they can take the lead from it,
 with a write that needs at most an eighth more than their level. That bound keeps waiting runs from filling the reserve.
+A group that a pause or a long debt holds back anywhere in the prefix takes no lead. Its runs are likely to wait, and
+would fill that eighth, which stops all other groups.
 
 The leading runs of all prefixes share a store's reserve, and could all stop halfway in it. So the first that needs its
 last eighth takes the lead from the others. While it leads, they can take theirs back only below that eighth.
@@ -23,6 +25,7 @@ A job that finishes in a full store keeps only its key and its result; see ``han
 
 from collections.abc import Container, Sequence
 from copy import copy
+from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.wire.names import is_topic, prefix_of
@@ -43,6 +46,7 @@ from raftq_cluster.core.outcomes import STORE_FULL, Modified, Refused
 from raftq_cluster.core.request_header import Ceilings
 from raftq_cluster.core.rules import FULL_STORE_DRAINS
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.claim_order import budgets
 from raftq_cluster.core.tables.claim_order.task_lists import PRIORITY
 from raftq_cluster.core.tables.task import Task
 from raftq_cluster.core.transitions import contents, endings, placement
@@ -97,11 +101,13 @@ def admission(
     (task,) = writers
     leads = f"/{prefix_of(task.queue.name)}"
     previous = state.leading_runs.get(leads, {})
-    if any(_is_advancing(state, member) for member in previous.values()):
+    if _is_held_back(state, task) or any(
+        _is_advancing(state, member) for member in previous.values()
+    ):
         return Admission(refusal)
     if state.leading_runs and _needs_last_eighth(operation, growth):
         return Admission(refusal)
-    growth.level = growth.level + 1 if previous else END
+    growth.level = max(growth.level, BEGIN) + 1 if previous else END
     return Admission(ceilings.refusal(state, operation, growth), pruned, leads, task)
 
 
@@ -134,7 +140,21 @@ def _is_at_work(task: Task) -> bool:
 
 
 def _is_advancing(state: State, task: Task) -> bool:
-    return task.is_held() or state.now_ms - MAX_READY_MS < task.at <= state.now_ms
+    is_ready = state.now_ms - MAX_READY_MS < task.at <= state.now_ms
+    return task.is_held() or (is_ready and not _is_held_back(state, task))
+
+
+def _is_held_back(state: State, task: Task) -> bool:
+    """Return whether a task's group is paused somewhere in its prefix, or has a debt of over ``MAX_READY_MS``."""
+    prefix, group = prefix_of(task.queue.name), task.shared.group
+    soon_us = (state.now_ms + MAX_READY_MS) * 1_000
+    names = chain(state.pauses.by_queue, state.settings.limits_by_budget)
+    return any(
+        state.pauses.get(name, group, is_snooze=False)
+        or state.rate_limits.empty_at_us(budgets.key_of(name, group)) > soon_us
+        for name in names
+        if prefix_of(name) == prefix
+    )
 
 
 def _shared_level(state: State, operation: op.Modify, level: int, writers: Sequence[Task]) -> int:

@@ -15,7 +15,7 @@ from tests.support.state_machine.workflow_table import (
 )
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
+from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, with_fields
 from raftq_cluster.core.handlers.guards import draining
 from raftq_cluster.core.handlers.guards.growth import BEGIN, CONTINUE, END
 from raftq_cluster.core.outcomes import Modified
@@ -108,6 +108,49 @@ def test_run_that_only_waits_loses_the_lead_to_a_write_of_the_next_level(waits_f
     assert not fits(table, CONTINUE + 1, *follow_up(row, "a"))
     assert fits(table, CONTINUE, *follow_up(row, "a"))
     assert (leaders(table), fields_of(table.task("leader")).leads) == ({"a"}, "")
+
+
+def hold_back(table: WorkflowTable, how: str, group: str = "", prefix: str = "/app") -> None:
+    """Keep a group from starting tasks in a shared limit: by a pause, or by a debt of ``how`` seconds."""
+    table.configure(f"{prefix}/plan", shared=True, unit="t", rate_per_group="100/s")
+    table.configure(f"{prefix}/llm", shared=True, budgets=f"{prefix}/plan")
+    table.configure(f"{prefix}/ask", uses=f"{prefix}/llm")
+    if how == "pause":
+        table.do(op.PauseGroup(None, f"{prefix}/llm", group, True))
+    else:
+        table.insert(f"{prefix}/ask", group=group, optional=with_fields((), cost=f"t={how}00"))
+        table.claim_one(f"{prefix}/ask")
+
+
+@pytest.mark.parametrize("how", ["pause", "100"])
+def test_group_that_is_held_back_takes_no_lead(how: str) -> None:
+    table = WorkflowTable()
+    hold_back(table, how)
+    assert not fits(table, CONTINUE, *follow_up(row := running(table), "a"))
+    assert fits(table, CONTINUE - 1, *follow_up(row, "a"))
+    assert leaders(table) == set()
+
+
+@pytest.mark.parametrize("hold", [("10",), ("100", "other"), ("pause", "other"), ("100", "", "/b")])
+def test_short_debt_or_hold_of_another_group_or_prefix_allows_the_lead(hold: Any) -> None:
+    table = WorkflowTable()
+    hold_back(table, *hold)
+    assert fits(table, CONTINUE, *follow_up(running(table), "a"))
+
+
+def test_run_of_group_that_is_held_back_loses_the_lead_at_once() -> None:
+    table = with_other_leader()
+    hold_back(table, "100")
+    table.insert(JOBS, group="other")
+    assert fits(table, CONTINUE, *follow_up(table.claim_one(JOBS), "a"))
+
+
+def test_follow_up_into_a_backlog_takes_the_lead_above_the_level_of_first_entries() -> None:
+    table = with_other_leader()
+    table.pass_ms(draining.MAX_READY_MS)
+    table.insert(NEXT)
+    assert not fits(table, BEGIN + 1, *follow_up(row := running(table), "a"))
+    assert fits(table, BEGIN, *follow_up(row, "a"))
 
 
 @pytest.mark.parametrize(("order", "first"), [("priority", "a"), ("fifo", "old")])
