@@ -84,7 +84,7 @@ MUST_MATCH: Final = {
     *[(f"{name}GroupRequest", "path") for name in ("Configure", "Pause", "Resume")],
     *[(f"{name}ScheduleRequest", "group") for name in ("Pause", "Resume", "Trigger")],
     *[(f"{name}WorkflowRequest", "key") for name in ("Signal", "Fork")],
-    *[("ConfigureRequest", name) for name in ("retention_ms", "shared", "uses")],
+    *[("ConfigureRequest", name) for name in ("retention_ms", "shared", "uses", "unit", "budgets")],
 }
 STORED_FORMS: Final = {"header": Header, "status": Waits, "journal": JournalEntry}
 
