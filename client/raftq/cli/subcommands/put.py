@@ -278,5 +278,5 @@ def _make_insert(queue: str, value: object, options: TaskOptions) -> "Insert":
         priority=options["priority"],
         group=options["group"],
         headers=dict(header.split("=", 1) for header in options["headers"]) or None,
-        cost={unit: int(amount) for unit, amount in costs},
+        cost={unit: int(amount) for unit, amount in costs} or None,
     )
