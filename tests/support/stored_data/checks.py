@@ -166,6 +166,8 @@ def check_work_finishes(client: raftq.Client, earlier_runs: list[str]) -> None:
     if "grant_points delivered" in earlier_runs:
         runs += RUNS_OF_FORMAT_2
         client.configure("/shop/raftq-topics/paid", paused=None)
+    if "mail streamed" in earlier_runs:  # the recording has log format 3
+        runs.append("mail streamed")
     if client.tasks("/shop/mail", key="sql"):
         runs.append("mail sql")
     with _working(client):
