@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftq_cluster.process_memory import tune_memory
-from tests.chaos.networks.namespaces import enter
+from tests.chaos.networks.setns import enter
 
 CLOCK: Final = "CHAOS_CLOCK"
 STALL_FILE: Final = "CHAOS_HANGS"
