@@ -7,6 +7,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context
 from datetime import datetime
 from functools import partial
+from inspect import unwrap
 from math import inf
 from typing import Final, Self
 
@@ -25,6 +26,7 @@ from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import DAY_MS, Duration, duration_ms
 from raftq.wire.queues import Queue
 from raftq.worker.worker import Worker
+from raftq.workflows.execution import replay_cache
 from raftq_cluster.core.tables.claim_order.rates import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
@@ -61,6 +63,8 @@ class InMemoryApp:
         self._jobs_timeout_s: float | None = JOBS_TIMEOUT_S
         self._exit_stack = ExitStack()
         self._is_advancing_for_sender = asyncio.Lock()  # used in the loop of the apps' client
+        self._cache = replay_cache.ReplayCache(expires=False)
+        self._cached_code: list[object] = []  # what ``_code_of`` gave for the cached workflows
         self._runner: asyncio.Runner
         self._in_memory: InMemory
 
@@ -74,6 +78,7 @@ class InMemoryApp:
         self._runner = asyncio.Runner()
         # Closing the runner also ends what jobs have left running in the event loop.
         self._exit_stack.callback(self._close_runner)
+        self._exit_stack.callback(self._cache.clear)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -142,6 +147,7 @@ class InMemoryApp:
                 clock=SYSTEM_CLOCK,
                 concurrency=100,
             )
+            self._lend_cache(worker)
             async with self._serving(worker):
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
@@ -150,6 +156,14 @@ class InMemoryApp:
                     await self._wait_until_idle(client, worker)
                 await self._move_clock(client, until_ms)
                 await self._wait_until_idle(client, worker)
+
+    def _lend_cache(self, worker: Worker) -> None:
+        """Let a worker continue the workflows that earlier ones have cached, unless the test has replaced code."""
+        code = _code_of(self._apps)
+        if [*map(id, code)] != [*map(id, self._cached_code)]:
+            self._cache.clear()
+        self._cached_code = code
+        replay_cache.lend(self._cache, worker)
 
     async def _move_clock(self, client: AsyncClient, to_ms: int) -> None:
         """Set the clock. Declare the schedules before each new day, because the node deletes undeclared ones.
@@ -200,6 +214,17 @@ class InMemoryApp:
                 f"jobs of {names} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
                 " the clock of the test does not move while they run"
             ) from None
+
+
+def _code_of(apps: list[WorkerApp]) -> list[object]:
+    """Return what a test may mock: the apps' functions, and the callables in the modules of their workflows."""
+    functions = [function for app in apps for function in app.functions.values()]
+    bodies = [unwrap(function.function) for function in functions if spec_of(function).is_workflow]
+    modules = {body.__module__: getattr(body, "__globals__", {}) for body in bodies}
+    named = [
+        value for module in modules.values() for value in [*module.values()] if callable(value)
+    ]
+    return [*(function.function for function in functions), *named]
 
 
 def _may_have_work(queue: Queue, now_ms: int) -> bool:

@@ -76,10 +76,14 @@ class Cached(NamedTuple):
 
 
 class ReplayCache:
-    """Caches the state of waiting workflows on one worker, up to ``MAX_BYTES``."""
+    """Caches the state of waiting workflows on one worker, up to ``MAX_BYTES``.
 
-    def __init__(self) -> None:
-        self._cached: dict[_Key, tuple[Cached, asyncio.TimerHandle]] = {}  # the newest last
+    With ``expires=False``, it sets no timers, so workers in different event loops can use it one after another.
+    """
+
+    def __init__(self, *, expires: bool = True) -> None:
+        self._expires = expires
+        self._cached: dict[_Key, tuple[Cached, asyncio.TimerHandle | None]] = {}  # the newest last
         self._size_bytes = 0
         self._random = Random(0)  # noqa: S311 - seeded, so that tests are repeatable
 
@@ -97,7 +101,10 @@ class ReplayCache:
         while self._size_bytes + cached.size_bytes > MAX_BYTES:
             self._evict(self._victim())
         # Give the timer an empty context, because the current one would keep the claimed task in memory.
-        expiry = asyncio.get_running_loop().call_later(KEEP_S, self._evict, key, context=Context())
+        loop = asyncio.get_running_loop()
+        expiry = (
+            loop.call_later(KEEP_S, self._evict, key, context=Context()) if self._expires else None
+        )
         self._cached[key] = cached, expiry
         self._size_bytes += cached.size_bytes
         return True
@@ -117,7 +124,8 @@ class ReplayCache:
         if key not in self._cached:
             return None
         cached, expiry = self._cached.pop(key)
-        expiry.cancel()
+        if expiry is not None:
+            expiry.cancel()
         self._size_bytes -= cached.size_bytes
         return cached
 
@@ -140,3 +148,8 @@ def cache_of(worker: Worker) -> ReplayCache:
         _caches[worker] = ReplayCache()
         worker.cleanups.callback(_caches[worker].clear)
     return _caches[worker]
+
+
+def lend(cache: ReplayCache, worker: Worker) -> None:
+    """Make a worker that has not started use a cache that outlives it."""
+    _caches[worker] = cache

@@ -80,13 +80,12 @@ _log = logging.getLogger("raftq.worker")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Program:
-    """A workflow function, together with the settings and shared objects that ``Runner`` needs to run it."""
+    """A workflow function, together with the settings that ``Runner`` needs to run it."""
 
     function: JobDefinition
     body: Body
     middlewares: Sequence[Middleware]
     timeout_ms: int
-    cache: ReplayCache
     min_cached_events: int
     # The assumed memory use of a suspended workflow function, for the cache's size limit.
     body_bytes: int
@@ -104,9 +103,15 @@ class Runner:
     """Runs a workflow for as long as this worker holds its task."""
 
     def __init__(
-        self, program: Program, services: WorkerServices, task: Task, context: Context
+        self,
+        program: Program,
+        cache: ReplayCache,
+        services: WorkerServices,
+        task: Task,
+        context: Context,
     ) -> None:
         self._program = program
+        self._cache = cache
         self._services = services
         self._task = task
         self._context = context
@@ -215,7 +220,7 @@ class Runner:
         Return the journal entries, beginning with the last entry that the machine has seen, and the inbox messages.
         Return None if the cached state is missing or invalid.
         """
-        if (cached := self._program.cache.take((self._task.queue, self._task.id))) is None:
+        if (cached := self._cache.take((self._task.queue, self._task.id))) is None:
             return None
         try:
             read = await self._journal.read_since(cached.bookmark)
@@ -241,9 +246,7 @@ class Runner:
             new = machine.entries[self._cached_entries :]
             entries_bytes = self._cached_bytes + sum(map(replay_cache.estimated_bytes, new))
             cached = Cached(machine, mark, program.body_bytes, entries_bytes, close)
-            self._is_cached = program.cache.put(
-                (task.queue, task.id), cached, self._cache_until_ms()
-            )
+            self._is_cached = self._cache.put((task.queue, task.id), cached, self._cache_until_ms())
 
     def _cache_until_ms(self) -> float:
         """Return the time by which the workflow must wake to be worth caching.

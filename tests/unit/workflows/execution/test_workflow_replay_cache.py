@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 from tests.support.client.workers import serving
+from tests.support.waiting import until
 
 import raftq
 from raftq.errors import InvalidRequest
-from raftq.testing import MemoryQueue
+from raftq.testing import InMemoryApp, MemoryQueue
 from raftq.worker.shared_state import SharedState
 from raftq.worker.worker import control_of
 from raftq.workflows.execution import replay_cache
@@ -282,33 +283,31 @@ def test_machine_is_not_used_if_its_last_entry_was_refused(app, jobs, log):
     assert handle.result() == 4
 
 
+@pytest.mark.asyncio
+@pytest.mark.real_time
 @pytest.mark.parametrize("limit", ["KEEP_S", "MAX_BYTES", None])
-def test_cached_body_is_closed_at_a_limit_or_with_its_worker(app, jobs, log, monkeypatch, limit):
-    child = app.job(double)
+async def test_cached_body_is_closed_at_a_limit_or_with_its_worker(app, log, monkeypatch, limit):
     if limit:
         monkeypatch.setattr(replay_cache, limit, 0)
 
-    @app.job
-    async def look() -> None:
-        log.append("looked")
-
     @app.workflow
     def order(flow) -> None:
-        flow.map(child, range(ITEMS))
-        flow.enqueue(look.options(delay="1s"))
+        flow.receive("paid")
         try:
-            flow.receive("approval")
+            flow.receive("packed")
         finally:
             log.append("closed")
 
-    order.enqueue()
-    jobs.advance("2s")
-    assert log == (["closed", "looked"] if limit else ["looked", "closed"])
+    with MemoryQueue().client() as app.client:
+        async with serving(app.worker()):
+            await (await order.aenqueue()).asend("paid", wait="1m")
+            await until(lambda: bool(log) == bool(limit))
+    assert log == ["closed"]
 
 
 @pytest.mark.usefixtures("caching")
 @pytest.mark.slow
-def test_closed_machine_holds_no_arguments(app, jobs, log):
+def test_closed_machine_holds_no_arguments(app, log):
     class Connection:
         pass
 
@@ -321,8 +320,9 @@ def test_closed_machine_holds_no_arguments(app, jobs, log):
         log.append(flow)  # keeps the machine, as its reference cycles do
         await flow.step(fail, Connection())
 
-    order.enqueue()
-    jobs.advance()
+    with InMemoryApp(app) as jobs:
+        order.enqueue()
+        jobs.advance()
     gc.collect()
     assert log[1]() is None
 
@@ -334,7 +334,7 @@ class Report:
 
 @pytest.mark.usefixtures("caching")
 @pytest.mark.parametrize("is_async", [False, True])
-def test_closed_machine_frees_results_at_once(app, jobs, log, request, is_async):
+def test_closed_machine_frees_results_at_once(app, log, request, is_async):
     def load() -> Report:
         log.append(copy_context())  # as a timer or a connection of asyncio does
         return Report("sales")
@@ -349,8 +349,9 @@ def test_closed_machine_frees_results_at_once(app, jobs, log, request, is_async)
         log.append(weakref.ref(report))
         await flow.sleep("30s")
 
-    app.workflow(poll_async if is_async else poll).enqueue()
     gc.disable()
     request.addfinalizer(gc.enable)
-    jobs.advance()
+    with InMemoryApp(app) as jobs:
+        app.workflow(poll_async if is_async else poll).enqueue()
+        jobs.advance()
     assert log[1]() is None
