@@ -14,6 +14,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from raftq.wire.durations import SECOND_MS, format_duration
+
 MEDIA_TYPE: Final = "application/json"
 PROBLEM_TYPE: Final = "application/problem+json"
 # The deepest nesting of a value; low enough that a recursive decoder can read it even from a deep call stack.
@@ -36,6 +38,27 @@ _LIMITS: Final = {
     "group": "max_group_bytes",
     "namespace": "max_namespace_bytes",
 }
+# Field name -> what its pattern asks for.
+_FORMS: Final = {
+    **dict.fromkeys(
+        ("unit", "cost"),
+        "a unit has 1 to 32 characters: a letter from a to z, then such letters, digits or _",
+    ),
+    "header": "must have the form NAME=VALUE",
+    "cursor": "must be a cursor from an earlier response",
+}
+_TYPES: Final = {
+    "int": "a whole number",
+    "float": "a number",
+    "str": "a text",
+    "bytes": "a text in Base64",
+    "bool": "true or false",
+    "array": "a list",
+    "object": "an object",
+}
+_LENGTH_UNITS: Final = {"str": "characters", "bytes": "bytes"}
+_BOUND: Final = re.compile(r"Expected `(\w+)`( of length)? ([<>])= (-?[0-9]+)")
+_WRONG_TYPE: Final = re.compile(r"Expected `([\w |]+)`(?:, got `(\w+)`)?")
 # The JSON escape of a high surrogate (D800 to DBFF) that no low surrogate (DC00 to DFFF) follows.
 _LONE_SURROGATE: Final = re.compile(rb"\\u[dD][89abAB]..(?!\\u[dD][c-fC-F])", re.DOTALL)
 # A longer name resembles no field, and would be slow to compare.
@@ -96,17 +119,38 @@ def bad_field(reason: str, type_: type) -> MalformedError:
     limit, limit_name = 0, ""
     if message.endswith(("` of length >= 1", "enum value ''")):
         message = "must not be empty"
-    elif "unknown field" in message or message.startswith("Invalid enum value"):
+    elif message.startswith(("Object contains unknown field", "Invalid enum value")):
+        message = message.removeprefix("Object contains ").replace("Invalid enum", "unknown", 1)
         message += _hint(message, _allowed_names(field, type_))
-    elif name in ("unit", "cost") and "matching regex" in message:
-        message = (
-            "a unit has 1 to 32 characters: a letter from a to z, then such letters, digits or _"
-        )
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
         # The limit is in bytes. The decoder counts characters, and so catches only texts that are certainly too long.
         limit, limit_name = int(message.split()[-1]), _LIMITS[name]
         message = f"the text is too long: the limit {limit_name} is {limit}"
+    else:
+        message = _requirement(message, name)
     return MalformedError(message, field=field, readable=True, limit=limit, limit_name=limit_name)
+
+
+def _requirement(message: str, name: str) -> str:
+    """Reword msgspec's message about the field ``name`` as what a user must enter."""
+    if message.startswith("Object missing required "):
+        return f"the {message.removeprefix('Object missing required ')} is required"
+    if message.startswith("Expected `str` matching regex"):
+        excludes = "regex '^[^" in message
+        fault = "contains a character that is not allowed" if excludes else "has an invalid form"
+        return _FORMS.get(name, fault)
+    if match := _BOUND.fullmatch(message):
+        type_, is_length, sign, number = match.groups()
+        bound = f"at {'most' if sign == '<' else 'least'} {int(number):,}"
+        if is_length:
+            return f"must have {bound} {_LENGTH_UNITS.get(type_, 'items')}"
+        if name.endswith("_ms"):
+            bound += f" ms ({format_duration(int(number))})" if int(number) >= SECOND_MS else " ms"
+        return f"must be {bound}"
+    if match := _WRONG_TYPE.fullmatch(message):
+        wanted = " or ".join(_TYPES.get(type_, type_) for type_ in match[1].split(" | "))
+        return f"must be {wanted}" + (f", not {_TYPES.get(match[2], match[2])}" if match[2] else "")
+    return message
 
 
 def _hint(message: str, allowed: list[str]) -> str:

@@ -32,7 +32,7 @@ _ABSENT: Final = "(absent)"
 _VOLATILE: Final = ("body.index", "error.index", ".cursor", ".next", "-Index", ".Date", "-Length")
 # The old build's refusal of a feature that it lacks. Each is a kind of its own, so that it hides no other difference.
 _UNKNOWN: Final = re.compile(
-    r"(unknown field|Invalid enum value|no query parameter|no verb|nothing at) [^;]+"
+    r"(unknown field|unknown value|Invalid enum value|no query parameter|no verb|nothing at) [^;]+"
 )
 
 

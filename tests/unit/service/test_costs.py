@@ -77,7 +77,7 @@ async def test_limit_draws_on_a_budget_only_with_admin_on_both():
     "cost", [{"T": 1}, {"a b": 1}, {"t": -1}, {"t": 10**12 + 1}, dict.fromkeys("abcde", 1)]
 )
 async def test_invalid_cost_is_refused(cost):
-    with pytest.raises(MalformedError, match=r"Expected|a unit has"):
+    with pytest.raises(MalformedError, match=r"must (be|have)|a unit has"):
         await ask(None, "modify", inserts=[{"queue": QUEUE, "cost": cost}])
 
 

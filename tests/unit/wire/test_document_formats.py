@@ -147,9 +147,7 @@ def test_encode_writes_bytes_as_base64() -> None:
 
 def test_decode_lists_valid_values_for_unknown_enum() -> None:
     error = malformed(b'{"pattern":"/a","order":"lifo"}', ConfigureRequest)
-    assert (
-        str(error) == "Invalid enum value 'lifo'; expected one of: fifo, priority, random, strict"
-    )
+    assert str(error) == "unknown value 'lifo'; expected one of: fifo, priority, random, strict"
     error = malformed(b'{"kind":["done","eaten"]}', EventsRequest)
     assert error.field == "kind[1]"
     assert "; expected one of: arrived, changed" in str(error)
@@ -209,3 +207,26 @@ def test_invalid_unit_is_explained_with_its_field(body, type_, field):
     with pytest.raises(MalformedError, match="a unit has 1 to 32 characters") as raised:
         decode(body, type_)
     assert raised.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("body", "type_", "message"),
+    [
+        ({"pattern": "/a", "burst": 0}, ConfigureRequest, "must be at least 1"),
+        ({"pattern": "/a", "burst": 2**40}, ConfigureRequest, "must be at most 1,000,000,000"),
+        ({"pattern": "/a", "lease_ms": 0}, ConfigureRequest, "must be at least 1 ms"),
+        ({"pattern": "/a", "undo_ms": 2**40}, ConfigureRequest, "must be at most 34,560,000,000 ms (400d)"),
+        ({"pattern": "/a", "burst": "1"}, ConfigureRequest, "must be a whole number, not a text"),
+        ({"pattern": "/a", "paused": None}, ConfigureRequest, "must be true or false, not null"),
+        ({"pattern": "/a", "rate": "1" * 17}, ConfigureRequest, "must have at most 16 characters"),
+        ({"pattern": "/a", "budgets": ["/b"] * 99}, ConfigureRequest, f"must have at most {wire.MAX_BUDGETS} items"),
+        ([], ConfigureRequest, "must be an object, not a list"),
+        ({}, ConfigureRequest, "the field `pattern` is required"),
+        ({"pattern": "/a", "bursts": 1}, ConfigureRequest, "unknown field `bursts`; did you mean `burst`?"),
+        ({"header": "123"}, wire.TasksRequest, "must have the form NAME=VALUE"),
+        ({"cursor": "x"}, wire.TasksRequest, "must be a cursor from an earlier response"),
+        ({"after": "a b"}, wire.TasksRequest, "contains a character that is not allowed"),
+    ],
+)  # fmt: skip
+def test_decode_words_each_constraint_for_users(body: object, type_: type, message: str) -> None:
+    assert str(malformed(encode(body), type_)) == message

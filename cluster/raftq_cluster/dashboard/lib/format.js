@@ -108,7 +108,7 @@ export function valuePreview({ value, value_b64: bytes, value_size: length, valu
   const called = celeryCall(value)
   if (called) return `${called.name}(${called.args})`.slice(0, MAX_LINE)
   const named = argumentsOf(value)?.map(([name, args]) => `${name}=${JSON.stringify(args)}`).join(', ')
-  return (named ?? JSON.stringify(value)).slice(0, MAX_LINE)
+  return (named || JSON.stringify(value)).slice(0, MAX_LINE)
 }
 
 // Splits an error into its first line and its traceback. -> { type, message, traceback }
