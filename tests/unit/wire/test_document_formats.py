@@ -215,7 +215,7 @@ def test_invalid_unit_is_explained_with_its_field(body, type_, field):
         ({"pattern": "/a", "burst": 0}, ConfigureRequest, "must be at least 1"),
         ({"pattern": "/a", "burst": 2**40}, ConfigureRequest, "must be at most 1,000,000,000"),
         ({"pattern": "/a", "lease_ms": 0}, ConfigureRequest, "must be at least 1 ms"),
-        ({"pattern": "/a", "undo_ms": 2**40}, ConfigureRequest, "must be at most 34,560,000,000 ms (400d)"),
+        ({"pattern": "/a", "undo_ms": 2**40}, ConfigureRequest, "must be at most 34,560,000,000 ms (400d0h)"),
         ({"pattern": "/a", "burst": "1"}, ConfigureRequest, "must be a whole number, not a text"),
         ({"pattern": "/a", "paused": None}, ConfigureRequest, "must be true or false, not null"),
         ({"pattern": "/a", "rate": "1" * 17}, ConfigureRequest, "must have at most 16 characters"),

@@ -188,9 +188,9 @@ export class Page extends HTMLElement {
   }
 
   // A page with a search form keeps it, so that the user can correct it.
-  invalid({ message }) {
+  invalid({ field, message }) {
     return html`<div class="notices"></div>${pageHeader({ title: this.heading ?? 'Invalid address' })}
-      ${this.searchForm?.()}${empty('Invalid filter', sentence(message))}`
+      ${this.searchForm?.()}${empty('Invalid filter', sentence(field ? `${field}: ${message}` : message))}`
   }
 
   notFound(error) {
