@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from msgspec import Raw
 from tests.support.client.raftq_command import NOW_MS, invoke, task
 from tests.support.client.recording_client import RecordingClient
@@ -128,6 +129,12 @@ def test_put_sends_a_cost_and_get_shows_it():
     invoke(client, "task", "put", "q", "1", "--cost", "t=12", "--cost", "u=0")
     assert client.calls[0][2]["inserts"][0].cost == {"t": 12, "u": 0}
     assert "cost      t=12\n" in invoke(client, "get", "t1", "-o", "table").out
+
+
+@pytest.mark.parametrize("option", ["--cost", "--header"])
+def test_put_refuses_two_values_for_one_name(option):
+    ran = invoke(RecordingClient(), "task", "put", "q", "1", option, "t=1", option, "t=2")
+    assert (ran.code, f"{option} has t more than once" in ran.err) == (2, True)
 
 
 def test_queues_set_sends_budgets():

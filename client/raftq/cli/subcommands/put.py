@@ -4,6 +4,7 @@ import io
 import json
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple, TypedDict, Unpack
 
@@ -219,6 +220,14 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--header takes NAME=VALUE.")
     if not all(re.fullmatch("[^=]+=[0-9]{1,13}", cost) for cost in options["costs"]):
         raise click.UsageError("--cost takes UNIT=AMOUNT, with a whole number: tokens=1200.")
+    _check_names_differ("--header", options["headers"])
+    _check_names_differ("--cost", options["costs"])
+
+
+def _check_names_differ(option: str, pairs: Iterable[str]) -> None:
+    for name, count in Counter(pair.partition("=")[0] for pair in pairs).items():
+        if count > 1:
+            raise click.UsageError(f"{option} has {name} more than once.")
 
 
 def _input_stream(value: str | None, options: TaskOptions) -> BinaryIO | None:

@@ -14,9 +14,8 @@ def settings_of(state: State, name: str) -> SettingsRow:
     If a job or workflow function has been declared for the queue, the default claim order is by priority.
     """
     row = state.settings.resolve(name)
-    if (
-        row.shared
-    ):  # tasks that are inserted under the name of a limit use that limit; a budget is no limit
+    if row.shared:
+        # Tasks that are inserted under the name of a limit use that limit. A budget is no limit.
         own = state.settings.inherited(name, SettingsRow(paused=row.paused))
         return SettingsRow(
             uses=None if row.unit else name, paused=own.paused, max_tasks=own.max_tasks
