@@ -21,6 +21,7 @@ def arguments() -> argparse.Namespace:
         description="Run the benchmarks and print one table: medians of several runs, CPU time per "
         "cycle (insert + claim + delete) over client and node, and the cores that other processes "
         "used meanwhile. Nodes are real ones, with fdatasync before every response.",
+        epilog="To count instructions instead, see scripts/bench instructions --help.",
     )
     parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(NAMES)}")
     parser.add_argument("--runs", type=int, default=3, help="runs of each [3]")
