@@ -12,11 +12,10 @@ it has hashes, which tell such a deploy from other data:
 Journals store these hashes, so their computation may never change.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
-from raftq.jobs.serialization.alignment import parts_in
 from raftq.jobs.serialization.records import SCALARS, compared_field_names
 from raftq.workflows.calls.values import digest_of
 from raftq.workflows.compatibility import IF_HARMLESS, CodeChanged
@@ -32,19 +31,19 @@ MAX_DIFFERING_CALLS: Final = 500
 _Field: TypeAlias = tuple[list[object], list[Any]]
 
 
-def inputs_of(given: Iterable[object], shown: Mapping[str, Any], outline: Any) -> str:
+def inputs_of(classes: set[type], shown: Mapping[str, Any], outline: Any, digest: str = "") -> str:
     """Return the ``Row.inputs`` of a call: hashes of the form, of the values and of some fields, joined by spaces.
 
-    ``shown`` has the arguments ``given`` as JSON types. The result is "" if their ``outline`` is exact.
+    ``shown`` has the arguments as JSON types, and ``classes`` their ``classes_in``. The result is "" if their
+    ``outline`` is exact. Pass ``digest_of(shown)`` as ``digest`` if it is known.
     """
     if outline.keys() == shown.keys() and SCALARS.issuperset(map(type, shown.values())):
         return ""
-    classes = set(map(type, parts_in([*given])))
     form = {
         "keys": {name: _count_keys(value) for name, value in shown.items()},
         "records": sorted(filter(None, map(_names_in, classes))),
     }
-    hashes = [digest_of(form), digest_of(shown)]
+    hashes = [digest_of(form), digest or digest_of(shown)]
     if not any(map(_may_shift_fields, classes)):
         for path, values in islice(_fields_in([*_omitted(outline, shown, [])]), MAX_FIELDS):
             hashes.append(f"{digest_of({'path': path})}={digest_of({'values': values})}")

@@ -9,13 +9,13 @@ from functools import lru_cache
 from hashlib import blake2b
 from json import dumps
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw
 
 from raftq.errors import InvalidRequest
-from raftq.jobs.serialization.alignment import sets_in, sort_sets
+from raftq.jobs.serialization.alignment import parts_in, sets_in, sort_sets
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.records import IMMUTABLE, copy_of
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
@@ -35,6 +35,14 @@ _OUTLINE_BYTES: Final = 1_000
 # --- calls --------------------------------------------------------------------------------------
 
 
+class Argument(NamedTuple):
+    """A step's argument, as :func:`copied`, :func:`comparable` and :func:`classes_in` return it."""
+
+    copy: Any
+    json: Any
+    classes: set[type]
+
+
 def copied(value: Any, parts: dict[int, Any] | None = None) -> Any:
     """Copy a step's argument, so that the step cannot change the workflow function's own value.
 
@@ -46,17 +54,24 @@ def copied(value: Any, parts: dict[int, Any] | None = None) -> Any:
     return value
 
 
-def copied_and_comparable(value: object) -> tuple[Any, Any]:
-    """Return ``copied(value)`` and ``comparable(value)``. A value that is not JSON is not copied.
-
-    Copying visits each part. If it meets only lists and dicts, the value needs no further walk in search of sets.
-    """
+def argument_of(value: object) -> Argument | None:
+    """Return the forms of a step's argument, or None if it is not JSON."""
     if (json := to_json_types(value)) is NOT_JSON:
-        return value, NOT_JSON
+        return None
     parts: dict[int, Any] = {}
     copy = copied(value, parts)
-    is_plain = copy is not value and {list, dict}.issuperset(map(type, parts.values()))
-    return copy, json if is_plain else comparable(value, json)
+    classes = set(map(type, parts.values()))
+    # Copying visits each part. If it meets only lists and dicts, the value needs no further walk.
+    if copy is not value and classes <= {list, dict}:
+        return Argument(copy, json, classes)
+    classes = classes_in(copy)
+    has_sets = any(issubclass(cls, set | frozenset) for cls in classes)
+    return Argument(copy, comparable(value, json) if has_sets else json, classes)
+
+
+def classes_in(value: object) -> set[type]:
+    """Return the classes of the containers and records in a value."""
+    return set(map(type, parts_in(value)))
 
 
 def comparable(value: object, json: object = UNSET) -> Any:

@@ -201,14 +201,14 @@ def test_replay_pairs_concurrent_calls_by_their_data_after_a_new_field(app, jobs
 def test_inputs_of_equals_that_in_stored_journals():
     shown = {"0": [{"id": number, "tags": ["é", 1.5, None]} for number in range(4)]}
     assert (
-        inputs.inputs_of(shown.values(), shown, {})
+        inputs.inputs_of({list, dict}, shown, {})
         == "b03c68dc afadff72 8a738204=715a98bd 5fb4411f=c0c99811"
     )
 
 
 def test_inputs_of_has_no_fields_that_the_outline_has():
     shown = {"0": {"price": 9.95, "tags": ["a"], "to": USERS}}
-    assert len(inputs.inputs_of(shown.values(), shown, values.outline(shown)).split()) == 3
+    assert len(inputs.inputs_of({list, dict}, shown, values.outline(shown)).split()) == 3
 
 
 def test_step_accepts_a_tuple_whose_fields_are_a_property(app, jobs):
