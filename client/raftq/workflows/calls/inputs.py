@@ -13,7 +13,9 @@ Journals store these hashes, so their computation may never change.
 """
 
 from collections.abc import Iterator, Mapping
-from itertools import chain, islice
+from collections.abc import Set as AbstractSet
+from itertools import chain, compress, islice
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 from raftq.jobs.serialization.records import SCALARS, compared_field_names
@@ -26,6 +28,8 @@ MAX_FIELDS: Final = (
 _MAX_PATHS: Final = 100  # at which such fields are sought
 # ``Captures`` compares so many calls. A digest has 32 bits, so among many more, two could be equal by chance.
 MAX_DIFFERING_CALLS: Final = 500
+_ARRAYS: Final = frozenset[type]({list, tuple})
+_CONTAINERS: Final = _ARRAYS | {dict}
 
 # A path of keys and indexes, in which None stands for each item of a list, and all the values at that path.
 _Field: TypeAlias = tuple[list[object], list[Any]]
@@ -52,17 +56,18 @@ def inputs_of(classes: set[type], shown: Mapping[str, Any], outline: Any, digest
 
 def _count_keys(json: Any) -> int:
     count, level = 0, [json]
-    while not SCALARS.issuperset(map(type, level)):
-        lists, rows = _lists_and_dicts(level)
+    while level:
+        rows = _of_types(level, {dict})
         count += sum(map(len, rows))
-        level = [*chain(*lists, *map(dict.values, rows))]
+        level = _of_types(
+            [*chain(*_of_types(level, _ARRAYS), *map(dict.values, rows))], _CONTAINERS
+        )
     return count
 
 
-def _lists_and_dicts(values: list[Any]) -> tuple[list[Any], list[dict[str, Any]]]:
-    parts = [value for value in values if type(value) not in SCALARS]
-    lists = [part for part in parts if type(part) in (list, tuple)]
-    return lists, [part for part in parts if type(part) is dict]
+def _of_types(values: list[Any], types: AbstractSet[type]) -> list[Any]:
+    """Return the values that have exactly one of these types. The loop runs in C, because a value has many scalars."""
+    return [*compress(values, map(types.__contains__, map(type, values)))]
 
 
 def _names_in(cls: Any) -> list[str]:
@@ -86,7 +91,7 @@ def _may_shift_fields(cls: type) -> bool:
 
 def _omitted(outline: Any, json: Any, path: list[object]) -> Iterator[_Field]:
     """Yield the lists and dicts in a value whose contents its outline lacks."""
-    if type(json) not in (dict, list, tuple):
+    if type(json) not in _CONTAINERS:
         return
     if isinstance(outline, str) or len(outline) != len(json):
         yield path, [json]
@@ -104,12 +109,11 @@ def _fields_in(found: list[_Field]) -> Iterator[_Field]:
         if SCALARS.issuperset(map(type, values)):
             yield path, values
             continue
-        lists, rows = _lists_and_dicts(values)
-        if lists:
+        if lists := _of_types(values, _ARRAYS):
             found.append(([*path, None], [*chain(*lists)]))
-        if rows:
+        if rows := _of_types(values, {dict}):
             keys = sorted(set(rows[0]).intersection(*rows), key=str)[:_MAX_PATHS]
-            found += [([*path, key], [row[key] for row in rows]) for key in keys]
+            found += [([*path, key], [*map(itemgetter(key), rows)]) for key in keys]
 
 
 def inputs_match(recorded: str, asked: str) -> bool:

@@ -30,6 +30,7 @@ _OUTLINE_ITEMS: Final = 3
 _OUTLINE_CHARS: Final = 60
 # The size limit of a whole outline. It is low because the outlines of many calls must fit into one journal entry.
 _OUTLINE_BYTES: Final = 1_000
+_JSON_TYPES: Final = str | int | float | dict | list | tuple | None
 
 
 # --- calls --------------------------------------------------------------------------------------
@@ -166,7 +167,7 @@ def outline(arguments: Mapping[str, Any]) -> Any:
 
 def _outline(value: Any, depth: int) -> Any:
     # The encoder leaves the value of an enum as it is, even if that is a Decimal, a record or any other object.
-    while not isinstance(value, str | int | float | dict | list | tuple | None):
+    while not isinstance(value, _JSON_TYPES):
         json = comparable(value)
         value = label_of(value) if json is NOT_JSON else json
     if isinstance(value, str):
