@@ -24,7 +24,7 @@ from raftq.jobs.handler import Middleware, around, around_async
 from raftq.jobs.large_results import encode_without_blocking
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
-from raftq.jobs.serialization.codec import copy_from_trial
+from raftq.jobs.serialization.codec import copy_from_trial, json_or_text
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.jobs.streams import encode_chunk
 from raftq.model.values import check_size
@@ -376,10 +376,10 @@ class Attempt:
 
     def _encode(self, result: object) -> tuple[wire.Done, int]:
         """Return the journal event for a step's result, and the encoded size of the result and its metadata."""
-        json, meta = stored = self._step.codec.encode_result(result)
+        _, meta = stored = self._step.codec.encode_result(result)
         calls = calls_of(self._environment.services.client)
         max_bytes = calls.max_value_bytes
-        text = to_raw(json, max_bytes)
+        text = to_raw(json_or_text(stored), max_bytes)
         meta_bytes = len(to_raw(meta, max_bytes)) if meta else 0
         if (copy := copy_from_trial(stored)) is not None:
             self._command.known_result = text, copy
