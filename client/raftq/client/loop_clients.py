@@ -36,6 +36,10 @@ class LoopClients:
         self._clients: _Clients = WeakKeyDictionary()
         finalize(self, _close_all, self._clients).atexit = False
 
+    def has_client(self) -> bool:
+        """Return whether the running loop is past its first calls."""
+        return asyncio.get_running_loop() in self._clients
+
     async def get(self, claimant: str) -> AsyncClient | None:
         """Return the client of the running loop, or None for its first calls."""
         loop = asyncio.get_running_loop()

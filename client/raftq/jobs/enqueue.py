@@ -9,7 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from raftq.client.async_client import AsyncClient, send_inserts
+from raftq.client.async_client import AsyncClient, calls_of, send_inserts
+from raftq.client.calls import insert_document
+from raftq.client.merged_inserts import send_insert
+from raftq.client.sync_client import Bridge
 from raftq.errors import DependencyError, InvalidRequest
 from raftq.jobs import job_state, transactions
 from raftq.jobs.handles import Job, JobRef, ref_of
@@ -78,9 +81,18 @@ class PendingJobs:
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     """Enqueue a job. If its key is already in use, point the handle ``job`` at the existing job instead."""
-    await look_up_dependencies(client, [job])
+    if insert.after:
+        await look_up_dependencies(client, [job])
     (receipt,) = (await send_inserts(client, [resolved(job, insert)])).inserted
     record_outcome(job, receipt)
+
+
+async def send_in_order(bridge: Bridge, job: Job[Any], insert: Insert) -> None:
+    """Like :func:`send`, for a caller in an event loop. The job may share a request with those of other callers."""
+    if insert.after and any(ref.xid or ref.is_by_key for ref in ref_of(job).dependencies.values()):
+        await bridge.acall(lambda client: look_up_dependencies(client, [job]))
+    document = insert_document(resolved(job, insert), calls_of(bridge.client).max_value_bytes)
+    record_outcome(job, await send_insert(bridge, document))
 
 
 def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:

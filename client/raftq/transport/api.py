@@ -14,6 +14,9 @@ WAITS_FOR_CAPACITY: Final = ContextVar("waits_for_room", default=True)
 RETRY_UNTIL: Final = ContextVar("retry_until", default=math.inf)
 """The monotonic time after which a call is not retried. Callers set it if earlier calls have used the same key."""
 
+RETRIES_UNAPPLIED: Final = ContextVar("retries_unapplied", default=True)
+"""Whether a call is retried that was certainly not applied. Callers set it to False if they retry in another form."""
+
 UploadMode = Literal["send", "wait", "raise"]
 UPLOAD_MODE: Final = ContextVar[UploadMode]("upload_mode", default="send")
 """What a call does with a request above ``LARGE_BYTES``. Only workers change the mode.
