@@ -41,10 +41,9 @@ LIMITS = Limits(max_operations=50, max_stored_bytes=4 * LARGE_BYTES)
 # The scheme, the store, and whether the node has tokens.
 DEPLOYMENTS = {
     "text": ("raftq", MEMORY, False),
-    "http": ("http", MEMORY, False),
+    "http with tokens": ("http", MEMORY, True),
     "three nodes": ("raftq", CLUSTER, False),
     "shards": ("raftq", ELSEWHERE, False),
-    "tokens": ("raftq", MEMORY, True),
 }
 everywhere = pytest.mark.parametrize("shop", DEPLOYMENTS, indirect=True)
 
@@ -93,9 +92,8 @@ class Shop:
 @pytest_asyncio.fixture
 async def shop(request, monkeypatch, tmp_path) -> AsyncIterator[Shop]:
     scheme, store, has_tokens = DEPLOYMENTS[getattr(request, "param", "text")]
-    tokens = (
-        Tokens(tmp_path, admin=all_but("backup"), shop=["insert:/shop/job"]) if has_tokens else None
-    )
+    grants = ["insert,change:/shop/job", "insert:/shop/add_only"]
+    tokens = Tokens(tmp_path, admin=all_but("backup"), shop=grants) if has_tokens else None
     make_server = http_server if scheme == "http" else text_server
     if not request.node.get_closest_marker("real_time"):  # the virtual clock waits for no thread
         monkeypatch.setattr(Bridge, "arun", lambda bridge, start: start(bridge.client))
@@ -189,7 +187,7 @@ async def test_aenqueue_keeps_callers_together_that_call_again(shop):
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("shop", ["text", "http"], indirect=True)
+@pytest.mark.parametrize("shop", ["text", "http with tokens"], indirect=True)
 async def test_aenqueue_keeps_order_from_first_calls_in_background_thread_on(shop):
     numbers = list(range(2 * loop_clients.FIRST_CALLS))
     await asyncio.gather(*[shop.job.options(key="k", replace=True).aenqueue(n) for n in numbers])
@@ -255,9 +253,9 @@ async def test_aenqueue_stores_options_and_context_of_each_caller(shop):
     trace = ContextVar[str]("trace")
     shop.app.headers(lambda _job: {"trace": trace.get()})
 
-    @shop.app.job(
-        cost=lambda number: {"tokens": number}, uses=raftq.Limit("llm", budget={"tokens": "100/s"})
-    )
+    llm = shop.app.limit("llm", budgets=[shop.app.budget("tokens", "100/s")])
+
+    @shop.app.job(uses=llm, cost=lambda number: {"tokens": number})
     def costly(number: int) -> None: ...
 
     async def call(number: int) -> None:
@@ -303,14 +301,19 @@ async def test_aenqueue_of_bad_job_fails_alone_and_keeps_order_of_others(shop):
     assert await shop.stored() == [n for n in NUMBERS if n not in bad]
 
 
-@pytest.mark.parametrize("shop", ["tokens"], indirect=True)
+@pytest.mark.parametrize("shop", ["http with tokens"], indirect=True)
 async def test_aenqueue_without_permission_fails_alone(shop):
-    @shop.app.job
+    @shop.app.job(name="forbidden")
     def forbidden(number: int) -> None: ...
 
-    found = await kinds([(forbidden if n % 2 else shop.job).aenqueue(n) for n in NUMBERS])
-    assert found == ["Job", "PermissionDenied"] * 6
-    assert await shop.stored() == NUMBERS[::2]
+    @shop.app.job(name="add_only")
+    def add_only(number: int) -> None: ...
+
+    await add_only.options(key="k").aenqueue(-1)
+    functions = [add_only, forbidden, add_only, add_only.options(key="k", replace=True), add_only]
+    found = await kinds([function.aenqueue(n) for n, function in enumerate(functions)])
+    assert found == ["Job", "PermissionDenied", "Job", "PermissionDenied", "Job"]
+    assert [2, 3, 4] in shop.requests
 
 
 @everywhere
@@ -321,11 +324,11 @@ async def test_aenqueue_into_full_queue_stores_what_fits_and_finds_duplicate(sho
     assert await shop.stored() == NUMBERS[:4]
 
 
-async def test_aenqueue_of_job_above_storage_limit_fails_alone(shop):
-    sizes = [0, LIMITS.max_stored_bytes, 0, 0]
+async def test_aenqueue_into_full_store_tells_each_caller(shop):
+    sizes = [LIMITS.max_stored_bytes, 0, 0]
     found = await kinds([shop.job.aenqueue(n, "x" * size) for n, size in enumerate(sizes)])
-    assert found == ["Job", "Overloaded", "Job", "Job"]
-    assert await shop.stored() == [0, 2, 3]
+    assert found == ["Job", "Overloaded", "Overloaded"]
+    assert await shop.stored() == [0]
 
 
 async def test_aenqueue_after_job_of_unconfirmed_transaction_fails_alone(shop):
