@@ -253,7 +253,7 @@ async def test_aenqueue_stores_options_and_context_of_each_caller(shop):
     trace = ContextVar[str]("trace")
     shop.app.headers(lambda _job: {"trace": trace.get()})
 
-    llm = shop.app.limit("llm", budgets=[shop.app.budget("tokens", "100/s")])
+    llm = shop.app.limit("llm", budgets=[shop.app.budget("tokens", unit="tokens", rate="100/s")])
 
     @shop.app.job(uses=llm, cost=lambda number: {"tokens": number})
     def costly(number: int) -> None: ...
