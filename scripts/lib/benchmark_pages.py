@@ -97,6 +97,18 @@ README_ROWS: Final = (
     ("PgQueuer", POSTGRES._replace(label="tasks on PostgreSQL; 32 producers; raftq has one node and a minimal client")),
     ("Celery", DEFAULTS._replace(label="jobs of 1 KB, results kept, defaults: raftq has 1 slot, Celery 2 processes")),
 )  # fmt: skip
+# For each ratio that has been on both sides of 1, the lowest and the highest of all runs, by system and quantity.
+RANGES: Final = {
+    ("NATS", THREE_NODES.quantity): (0.73, 1.07),
+    ("NATS", FIVE_NODES.quantity): (0.82, 1.01),
+    ("Celery", DEFAULTS.quantity): (0.87, 1.13),
+    ("blitzq", "1 async worker"): (0.90, 1.14),
+    ("blitzq", "enqueue from 32 concurrent callers"): (0.72, 1.21),
+    ("ardiq", "from enqueue to start"): (0.99, 1.04),
+    ("DBOS", "ten steps with a model of 10 KB, 50 at a time"): (0.96, 1.14),
+    ("Restate", "ten steps, one at a time"): (0.85, 1.21),
+    ("Redis", "Celery, 2 worker processes"): (0.89, 1.44),
+}
 CHART_STYLE: Final = """\
 svg { --paper: #ffffff; --ink: #1f2328; --grid: #d8dee4; }
 @media (prefers-color-scheme: dark) { svg { --paper: #161b22; --ink: #f0f6fc; --grid: #3d444d; } }
@@ -122,9 +134,13 @@ class Row(NamedTuple):
         return self.ours / self.theirs if self.workload.unit == "/s" else self.theirs / self.ours
 
     def cells(self) -> list[str]:
-        """Return the system, the workload, the system's figure, and raftq's figure with the ratio."""
+        """Return the system, the workload, the system's figure, and raftq's figure with the ratio and any range."""
         theirs, ours = (_rounded(value) + self.workload.unit for value in (self.theirs, self.ours))
-        return [self.system, self.workload.label, theirs, f"{ours}, {_rounded(self.ratio())}×"]  # noqa: RUF001
+        ours += f", {_rounded(self.ratio())}×"  # noqa: RUF001
+        if known := RANGES.get((self.system.split()[0], self.workload.quantity)):
+            ratios = (*known, self.ratio())
+            ours += f" ({_rounded(min(ratios))} to {_rounded(max(ratios))})"
+        return [self.system, self.workload.label, theirs, ours]
 
 
 def _rounded(value: float) -> str:

@@ -24,7 +24,7 @@ SECOND_NS: Final = 10**9
 ROUND_NS: Final = 20_000
 _DAY_NS: Final = 86_400 * SECOND_NS
 _MAX_WAIT_NS: Final = 30 * SECOND_NS  # of virtual time
-_TURN_S: Final = 600.0  # the timeout of a turn; the first one includes the imports
+_TURN_S: Final = 3_600.0  # the timeout of a turn; the first one includes the imports
 _MESSAGE: Final = struct.Struct("qq")
 _THREAD_STATE: Final = re.compile(rb"^(?:State|\w+_ctxt_switches):\s+(\w+)", re.MULTILINE)
 _CALLGRIND: Final = ("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", "--vgdb=no")
