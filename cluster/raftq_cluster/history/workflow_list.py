@@ -41,7 +41,7 @@ def records(
     """
     since, before = span
     filters = [*_filters(request, patterns), ("expires + 0 > ?", [now_ms]), (_IS_LAST, ())]
-    by_key = yield from _by_key(request.key_prefix)
+    by_key = yield from _by_key(request.exact_key or request.key_prefix)
     found: list[tuple[int, str, int, int]] = []
     deadline_s = time.monotonic() + search.SEARCH_S
     while True:
@@ -71,6 +71,8 @@ def _filters(request: WorkflowsRequest, patterns: Sequence[str] | None) -> list[
         filters.append(("task_group = ?", [request.group]))
     if request.key_prefix:
         filters.append((f"substr(key, 1, {len(request.key_prefix)}) = ?", [request.key_prefix]))
+    if request.exact_key:
+        filters.append(("key || '' = ?", [request.exact_key]))
     return filters
 
 

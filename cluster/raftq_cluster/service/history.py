@@ -111,9 +111,12 @@ class HistoryView:
         """Return the job counts and run times for each period of ``request.hours`` hours."""
         now_ms = self._backend.now_ms()
         period_ms = request.hours * HOUR_MS
-        since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
+        last_ms = min(request.until - 1, now_ms) if request.until else now_ms
+        since = max(request.since, last_ms - last_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable_of(request)
-        generator = search.statistics(request.queue or "", readable, since, period_ms, now_ms)
+        generator = search.statistics(
+            request.queue or "", readable, (since, request.until), period_ms, now_ms
+        )
         # Before it reads, ``_read`` applies the pending deletions of history records in the queues that match its
         # second argument. Pass ``()`` to skip that step, because deleting records does not change the statistics.
         rows, coverage = await self._read(generator, ())
@@ -127,7 +130,7 @@ class HistoryView:
         ]
         return wire.StatsReply(
             periods=add_periods(periods),
-            gaps=_gaps(coverage, request.queue or "", readable, since, 0),
+            gaps=_gaps(coverage, request.queue or "", readable, since, request.until),
         )
 
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:

@@ -48,7 +48,7 @@ class VerbRouter:
         if isinstance(verb, AsyncVerb) and _is_local(verb, document):
             return await verb.run(client, document)
         rule = _rule_of(verb)
-        if rule.follows_log and document.prefix and not document.id:
+        if rule.follows_log and _queues_of_events(document) and not document.id:
             return await self._events_of_prefix(client, verb, document)
         owners = self._router.owners
         version = owners.version
@@ -72,7 +72,7 @@ class VerbRouter:
 
     async def _events_of_prefix(self, client: ServiceApi, verb: Verb, document: Any) -> Result:
         """Read events. A cursor is a position in one shard's log, so it ends with the number of the prefix's moves."""
-        row = self._router.owners.latest.get(prefix_of(document.prefix[0]))
+        row = self._router.owners.latest.get(prefix_of(_queues_of_events(document)[0]))
         suffix = f"-{row.epoch // 2}" if row is not None and row.epoch > 1 else ""
         position = "-".join(document.after.split("-")[:2])
         if position not in ("", "0") and document.after != position + suffix:
@@ -113,7 +113,8 @@ class VerbRouter:
         owners, locator = self._router.owners, self._router.locator
         if rule.follows_log:
             named = [locator.shard_to_read(id_, grants) for id_ in document.id or ()]
-            return [next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)]
+            named += map(owners.of, _queues_of_events(document))
+            return [next(filter(None, named), owners.own)]
         path = paths.name_of(getattr(document, rule.by_path, ""))
         if queue := getattr(document, rule.by_queue, "") or path:
             other = getattr(document, rule.with_queue, "") or queue
@@ -171,6 +172,11 @@ def _rule_of(verb: Verb) -> Forward:
 
 def _is_stale(document: Any) -> bool:
     return getattr(document, "consistency", "") == "stale"
+
+
+def _queues_of_events(document: Any) -> list[str]:
+    """Return the prefixes and the exact names in a request for events."""
+    return [*document.prefix, *(document.exact or ())]
 
 
 def _can_miss_moved_data(rule: Forward, document: Any) -> bool:

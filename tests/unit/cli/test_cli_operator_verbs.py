@@ -472,11 +472,14 @@ def test_tail_follows_events_and_reports_gaps():
         return answer
 
     client = RecordingClient(events=events)
-    ran = invoke(client, "tail", "t", "--kind", "failed", "--kind", "claimed", "--count", "2")
+    ran = invoke(
+        client, "tail", "t", "--exact", "q", "--kind", "failed", "--kind", "claimed", "--count", "2"
+    )
     assert [json.loads(line)["kind"] for line in ran.out.splitlines()] == ["claimed", "failed"]
     assert ran.err == "raftq: events were missed: too old\n"
     assert [asked["after"] for asked in client.asked("events")] == ["", "7-1", "0"]
     assert client.asked("events")[0]["id"] == ("t",)
+    assert client.asked("events")[0]["exact"] == ("q",)
 
 
 def test_get_history_prints_events_as_text():

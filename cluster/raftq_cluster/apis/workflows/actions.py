@@ -515,7 +515,7 @@ async def read(
 
 async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
     filters = (request.state, request.group, request.key_prefix, request.signal, request.top_level)
-    if any(filters) or request.path or request.cursor:
+    if any(filters) or request.exact_key or request.path or request.cursor:
         raise Refusal("invalid", "id and key cannot be combined with a list's filters or cursor")
     task = await store.find(request, permissions.READ)
     if task is None:

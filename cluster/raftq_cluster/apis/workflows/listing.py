@@ -148,6 +148,7 @@ async def _stored(
         b"" if not signal else b"{" if signal == ANY_SIGNAL else json.encode(signal),
         top_level=request.top_level,
         max_value_bytes=LISTED_BYTES,
+        exact_key=request.exact_key or "",
     )
     rows = (await node.read(query, stale=True)).value
     size_bytes = sum(listed_bytes(query, *row) for row in rows)

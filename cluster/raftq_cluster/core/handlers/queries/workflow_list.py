@@ -115,6 +115,8 @@ def _matches(state: State, task: Task, query: queries.Workflows) -> bool:
         return False
     if query.key_prefix and not key_of(task.shared.optional).startswith(query.key_prefix):
         return False
+    if query.exact_key and key_of(task.shared.optional) != query.exact_key:
+        return False
     if query.status_part and (
         task.state() == "ready" or query.status_part not in state.logs_of(task.id).status
     ):

@@ -95,6 +95,7 @@ def test_workflows_filters_by_state_key_and_status():
         table.do(modify(changes=[op.Change(id_, 0, arrival=op.DELAY, ms=9, options=options)]))
     query = queries.Workflows(("/a/f",), FIRST, 9)
     assert ids_of(table, query._replace(key_prefix="b")) == ["b"]
+    assert [ids_of(table, query._replace(exact_key=key)) for key in ("b", "b1")] == [[], ["b"]]
     assert ids_of(table, query._replace(status_part=b"paid")) == ["a"]
     assert ids_of(table, query._replace(state="waiting")) == []
     table.pass_ms(9)
