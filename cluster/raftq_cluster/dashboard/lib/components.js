@@ -86,15 +86,21 @@ export function pathHint(path, known, urlOf) {
 }
 
 // The node's cursors lead only forward, so the URL has the page's number, and the cursors of the last pages before it.
+// The tab remembers the cursors of the pages before those.
 const pageNumber = () => Number(new URLSearchParams(location.search).get('page')) || 1
 
 // next: the cursor of the next page, if there is one. kept: parameters that the links need besides the URL's.
 export function pager(next, kept = {}) {
   const params = new URLSearchParams(location.search)
   const [number, earlier] = [pageNumber(), params.getAll('earlier')]
+  const filters = new URLSearchParams({ ...Object.fromEntries(params), ...kept })
+  for (const name of ['page', 'cursor', 'earlier']) filters.delete(name)
+  const keyOf = (page) => `raftq-cursor ${location.pathname}?${filters} ${page}`
+  if (next) sessionStorage.setItem(keyOf(number), params.get('cursor') ?? '')
+  const remembered = sessionStorage.getItem(keyOf(number - 1))
+  if (!earlier.length && remembered !== null) earlier.push(remembered)
   const link = (text, page, cursors) => {
-    const query = new URLSearchParams({ ...Object.fromEntries(params), ...kept })
-    for (const name of ['page', 'cursor', 'earlier']) query.delete(name)
+    const query = new URLSearchParams(filters)
     if (page > 1) query.set('page', page)
     if (cursors.at(-1)) query.set('cursor', cursors.at(-1))
     for (const cursor of cursors.slice(-MAX_EARLIER, -1)) query.append('earlier', cursor)

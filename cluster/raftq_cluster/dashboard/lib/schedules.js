@@ -51,13 +51,19 @@ export const commandOf = (verb, queue, key) => line(`raftq schedules ${verb === 
 
 const definitionOf = (each) => JSON.stringify([each.created, each.schedule, each.timezone, each.arguments, each.group])
 
+function deletionMessage({ key, paused }) {
+  if (key) return 'Runs that are already enqueued are kept.'
+  return paused
+    ? `Its pause is lost: its workers declare it again within a minute, and it then runs. Keep it paused, or remove it
+      from the code.`
+    : 'Its workers declare it again within a minute. Pause it, or remove it from the code.'
+}
+
 // An action (perform.js). It is refused if the schedule was replaced by one with other times or arguments.
 export const scheduleAction = (verb, shown) => ({
   dialog: verb === 'delete' && {
     title: `Delete ${nameOf(shown)}?`,
-    message: shown.key
-      ? 'Runs that are already enqueued are kept.'
-      : 'Its workers declare it again within a minute. Pause it, or remove it from the code.',
+    message: deletionMessage(shown),
     submit: 'Delete',
     danger: true,
   },
@@ -65,7 +71,8 @@ export const scheduleAction = (verb, shown) => ({
   async run(run) {
     const { queue, key } = shown
     const current = await get('/v1/schedule', { queue, key }, { isExact: true })
-    if (definitionOf(current) !== definitionOf(shown)) throw movedOn(`the schedule ${nameOf(shown)}`)
+    const losesUnseenPause = verb === 'delete' && !key && current.paused && !shown.paused
+    if (losesUnseenPause || definitionOf(current) !== definitionOf(shown)) throw movedOn(`the schedule ${nameOf(shown)}`)
     const { id } = await run.write(`/v1/schedules/${verb}`, byUser({ queue, key }))
     if (verb === 'delete') run.nextPage = schedulesPage({})
     return `${nameOf(shown)} ${id ? `enqueued as ${id}` : `${verb}d`}`

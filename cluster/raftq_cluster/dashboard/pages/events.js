@@ -2,11 +2,11 @@
 import { html } from '../lib/html.js'
 import { clock, line, shellQuote } from '../lib/format.js'
 import { state } from '../lib/icons.js'
-import { button, filter, pageHeader, segmented } from '../lib/components.js'
+import { button, empty, filter, pageHeader, segmented } from '../lib/components.js'
 import { now } from '../lib/cluster.js'
 import { describeEvent, follow, iconOf, queueOfEvent } from '../lib/events.js'
 import { queuePage, taskPage } from '../lib/navigation/routes.js'
-import { baseQueue, hasEnded } from '../lib/model.js'
+import { baseQueue, deadLetterQueue, hasEnded, resultQueue } from '../lib/model.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
@@ -29,8 +29,16 @@ const row = (event) => html`
       ${event.id && html`<a class="id" href="${taskPage(event.id)}">${event.id}</a>`} ${describeEvent(event, now())}</p>
   </li>`
 
+// If the query is the whole id or queue of some events, only those match.
+function matching(events, query) {
+  const whole = events.filter(({ id, queue, to }) => [id, queue, to].some((name) => name?.toLowerCase() === query))
+  const hasQuery = (event) => Object.values(event).join('\n').toLowerCase().includes(query)
+  return whole.length ? whole : events.filter(hasQuery)
+}
+
 class Events extends Page {
-  queue = this.params.get('queue') ?? undefined
+  queue = this.params.get('queue') || undefined
+  exact = this.queue && [this.queue, deadLetterQueue(this.queue), resultQueue(this.queue)]
   kind = 'all'
   query = ''
   isPaused = false
@@ -39,9 +47,9 @@ class Events extends Page {
 
   async load() {
     if (this.isPaused) return this.events
-    const { kind, queue: prefix } = this
+    const { kind, exact } = this
     const isFirst = !this.next
-    const next = this.next ??= follow({ kind: KINDS[kind].length ? KINDS[kind] : ALL, prefix, limit: MAX_BUFFERED })
+    const next = this.next ??= follow({ kind: KINDS[kind].length ? KINDS[kind] : ALL, exact, limit: MAX_BUFFERED })
     const events = await next()
     if (next !== this.next) return this.events // the filter has changed meanwhile
     this.events = [...events.reverse(), ...this.events].slice(0, MAX_BUFFERED)
@@ -51,8 +59,9 @@ class Events extends Page {
 
   view(events) {
     const { query, queue } = this
-    const shown = query ? events.filter((event) => JSON.stringify(event).toLowerCase().includes(query)) : events
+    const shown = query ? matching(events, query) : events
     const [newest] = events
+    const options = this.exact?.map((name) => `--exact=${shellQuote(name)}`).join(' ')
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>${queue
@@ -67,8 +76,10 @@ class Events extends Page {
       })}
       ${filter('Filter events', 'Filter by task ID, queue, worker or error',
         segmented('select', 'Kind', Object.keys(KINDS), this.kind))}
+      <div>${!shown.length && (query || this.kind !== 'all')
+        && empty('No event matches', `The filter covers at most the newest ${MAX_BUFFERED} events.`)}</div>
       <ol class="history stream">${shown.slice(0, MAX_ROWS).map(row)}</ol>
-      <rq-command line="${line('raftq tail', [], queue && `--prefix=${shellQuote(queue)}`)}"></rq-command>`
+      <rq-command line="${line('raftq tail', [], options)}"></rq-command>`
   }
 
   onSearch(query) {

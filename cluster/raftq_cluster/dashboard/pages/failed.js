@@ -5,6 +5,7 @@ import { button, groupFilter, inGroup, pageHeader, section, table } from '../lib
 import { moveTasks, removeTasks, requeueRetrying, requeueTasks } from '../lib/actions/bulk.js'
 import { now } from '../lib/cluster.js'
 import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } from '../lib/failures.js'
+import { exactFirst } from '../lib/matching.js'
 import { errorPage, failedPage, queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -98,7 +99,11 @@ class Failed extends Page {
     this.rerender()
   }
 
-  get matching() { return this.data.groups.filter((group) => idOf(group).toLowerCase().includes(this.query)) }
+  get matching() {
+    const found = this.data.groups.filter((group) => idOf(group).toLowerCase().includes(this.query))
+    return exactFirst(found, this.query, ({ origin, error }) => [origin ?? '', error])
+  }
+
   get selected() { return this.matching.slice(0, MAX_ROWS).filter((group) => this.ids.has(idOf(group))) }
 
   view({ groups, retried }) {

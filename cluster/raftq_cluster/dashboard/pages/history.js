@@ -10,19 +10,23 @@ import { now, queues } from '../lib/cluster.js'
 import { durationOf, gapNotices, headlineOf, recordsOrNone, searchHistory, stateMark } from '../lib/history.js'
 import { chartsNote, historyCharts, HOUR, loadCharts } from '../lib/charts/history-charts.js'
 import { historyPage, isHeaderFilter, recordPage, tracePage } from '../lib/navigation/routes.js'
-import { workflowsByKey, workflowTable } from '../lib/workflows/workflow-list.js'
+import { listWorkflows, workflowTable } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
+const MINUTE = 60_000
 const COLUMNS = [[`Ended (${zone()})`], ['Job'], ['State'], ['Arguments', 'wide'], ['Duration', 'n wide']]
 const DEFAULT_RETENTION = 7 * 24 * HOUR // of functions without a setting
 const STATES = ['finished', 'failed', 'cancelled']
 const PERIODS = ['Last 1h', 'Last 24h', 'Last 3d', 'Last 7d']
 const FIELDS = ['text', 'path', 'group', 'key', 'state', 'since', 'until']
 
-// A time in the URL is local, as a datetime-local field has it. -> ms, or undefined
+// A time in the URL is in UTC, so that a link means the same everywhere. One in a field is local. -> ms, or undefined
 const timeOf = (text) => new Date(text).getTime() || undefined
-const localTime = (at) => new Date(at - new Date(at).getTimezoneOffset() * 60_000).toISOString().slice(0, 16)
+const utc = (time) => timeOf(time) && new Date(time).toISOString()
+const localTime = (text) =>
+  timeOf(text) && utc(timeOf(text) - new Date(text).getTimezoneOffset() * MINUTE).slice(0, 16)
+const inUtc = (filters) => ({ ...filters, since: utc(filters.since), until: utc(filters.until) })
 
 const row = (record) => html`
   <tr>
@@ -48,8 +52,8 @@ const form = (filters, paths) => searchForm(html`
   <label class="field long">Key<input type="text" name="key" value="${filters.key}"></label>
   <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
     <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
-  <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
-  <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>`)
+  <label class="field">Since<input type="datetime-local" name="since" value="${localTime(filters.since)}"></label>
+  <label class="field">Until<input type="datetime-local" name="until" value="${localTime(filters.until)}"></label>`)
 
 const functionNames = async () => [
   ...(await queues()).map(({ name }) => name), ...(await recordsOrNone({}, MAX_ROWS)).map(({ queue }) => queue),
@@ -60,11 +64,16 @@ const FLAGS = {
   cursor: '--cursor',
 }
 
-// The command may run on a machine in another time zone.
-const utc = (text) => timeOf(text) && new Date(text).toISOString()
+// The search is useful without them: their list needs a leader, and not every text can be a key.
+async function liveWorkflows({ key, text, path, group }) {
+  if (!key && !text) return []
+  const query = key ? { exact_key: key } : { key_prefix: text }
+  const { workflows } = await listWorkflows({ ...query, path, group }, MAX_ROWS).catch(() => ({ workflows: [] }))
+  return workflows.filter(({ ended }) => !ended)
+}
 
-function commandOf({ path, since, until, ...others }) {
-  const filters = { ...others, since: utc(since), until: utc(until) }
+function commandOf({ path, ...others }) {
+  const filters = inUtc(others)
   return line('raftq history', path ? [path] : [], Object.entries(FLAGS).filter(([name]) => filters[name])
     .map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
 }
@@ -77,11 +86,11 @@ class History extends Page {
 
   connectedCallback() {
     super.connectedCallback()
-    this.addEventListener('submit', ({ target }) => { location.href = historyPage(entered(target)) })
+    this.addEventListener('submit', ({ target }) => { location.href = historyPage(inUtc(entered(target))) })
   }
 
   selectPeriod({ value }) {
-    const since = localTime(now() - parseDuration(value.replace('Last ', '')))
+    const since = utc(Math.floor(now() / MINUTE) * MINUTE - parseDuration(value.replace('Last ', '')))
     location.href = historyPage({ ...entered(this.querySelector('form')), since, until: '', period: value })
   }
 
@@ -93,18 +102,17 @@ class History extends Page {
     const [since, until] = [timeOf(this.filters.since), timeOf(this.filters.until)]
     const recorded = (await read('/v1/settings')).settings.filter(({ history_ms: ms }) => ms)
     const retention = Math.max(DEFAULT_RETENTION, ...recorded.map(({ history_ms: ms }) => ms))
+    const oldest = Math.floor((now() - retention) / HOUR) * HOUR
     // The charts cover all jobs of the function, so they would mislead beside a search for a few.
     const hasCharts = !this.filters.text && !this.filters.key && !this.group
-    const key = this.filters.key ?? this.filters.text
-    const [page, charts, byKey] = await Promise.all([
+    const [page, charts, live] = await Promise.all([
       searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
-      hasCharts && loadCharts(this.filters.path, since ?? now() - retention - HOUR, until),
-      key ? workflowsByKey(key, MAX_ROWS) : [],
+      hasCharts && loadCharts(this.filters.path, since ?? oldest, until),
+      liveWorkflows(this.filters),
     ])
     const configured = recorded.map(({ pattern }) => pattern.replace(/\/\*$/, ''))
       .filter((path) => path && !path.endsWith('*'))
     const paths = new Set([...configured, ...page.records.map((record) => record.queue)])
-    const live = byKey.filter(({ ended, group }) => !ended && (!this.group || group === this.group))
     const known = this.filters.path && !page.records.length ? [...paths, ...await functionNames()] : []
     return { ...page, charts, paths: [...paths], known, live }
   }
@@ -128,7 +136,9 @@ class History extends Page {
       <div>${gapNotices(gaps)}${charts
         ? historyCharts(charts, !!(since || until || state))
         : chartsNote('No charts: they cannot be restricted to a text, a key or a group.')}
-        ${live.length > 0 && section('Workflows in progress with this key', '', workflowTable(live))}</div>
+        ${live.length > 0 && section(
+          `Workflows in progress ${this.filters.key ? 'with this key' : 'whose key starts with this text'}`, '',
+          workflowTable(live))}</div>
       ${records.length ? table('records', COLUMNS, records.map(row)) : !live.length && this.nothing(isFiltered, next)}
       ${pager(next)}
       <div class="foot commands">

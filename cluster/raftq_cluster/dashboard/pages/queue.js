@@ -18,6 +18,7 @@ import { requeuePermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
 import { bottlenecksOf, bottleneckTable, throughput } from '../lib/limits.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
+import { exactFirst } from '../lib/matching.js'
 import { eventsPage, failedPage, queuePage, taskPage, workflowsPage } from '../lib/navigation/routes.js'
 import { listWorkflows, workflowTable } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
@@ -27,6 +28,7 @@ const MAX_SORTED = 10_000 // tasks that a node sorts in one step
 const GROUPS = 10
 const FIRST = '0' // the cursor of the first page
 const MAX_TEXT = 256 // characters that a node searches for
+const MAX_KEY_BYTES = 256
 
 const first = (text) => {
   const { type, message } = parseError(text)
@@ -80,11 +82,19 @@ async function pageAt(cursor, query) {
   return { list, next }
 }
 
+// The tasks of a tab that have exactly this key. The node finds a key under the base queue, wherever its task is.
+async function withKey({ queue, state, group }, key) {
+  if (new TextEncoder().encode(key).length > MAX_KEY_BYTES) return { list: [] }
+  const page = await read('/v1/tasks', { queue: baseQueue(queue), state, key, ...SHORT_VALUES }, { isExact: true })
+  return { list: page.tasks.filter((task) => task.queue === queue && (!group || task.group === group)) }
+}
+
 // The first tasks that have the search text, as `raftq jobs --text` or `--err` would find it. -> { list }
 async function search(of, query) {
   const text = query.slice(0, MAX_TEXT)
-  const pages = await Promise.all([pageAt(FIRST, { ...of, text }), pageAt(FIRST, { ...of, err: text })])
-  const found = pages.flatMap(({ list }) => list)
+  const pages = await Promise.all(
+    [withKey(of, query), pageAt(FIRST, { ...of, text }), pageAt(FIRST, { ...of, err: text })])
+  const found = exactFirst(pages.flatMap(({ list }) => list), query, ({ id, key }) => [id, key ?? ''])
   return { list: [...new Map(found.map((task) => [task.id, task])).values()].slice(0, ROWS) }
 }
 

@@ -2,10 +2,11 @@
 import { html } from '../lib/html.js'
 import { count, exact, formatDuration, formatElapsed, waiting } from '../lib/format.js'
 import { icon, queue, state } from '../lib/icons.js'
-import { empty, filter, pageHeader, table } from '../lib/components.js'
+import { button, empty, filter, pageHeader, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { completeRows, now, queueList, queues } from '../lib/cluster.js'
 import { limitsSection, sharedLimits } from '../lib/limits.js'
+import { exactFirst, isNamed } from '../lib/matching.js'
 import { rowOf } from '../lib/model.js'
 import { queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
@@ -35,7 +36,7 @@ const row = (ran) => (each) => html`
   <tr>
     <td class="fill">
       <a class="row-link" href="${queuePage(each.name)}">${queue(each.name)}</a>
-      ${(each.waiting > 0 || each.paused) && html`<p class="under note">${wait(each)}${!each.paused && ' waiting'}</p>`}
+      ${(each.claimable > 0 || each.paused) && html`<p class="under note">${wait(each)}${!each.paused && ' waiting'}</p>`}
     </td>
     ${number(each.waiting)}
     ${number(each.waiting || each.paused, 'wide', wait(each))}
@@ -106,11 +107,22 @@ class Queues extends Page {
     if (queueList.isTruncated) this.refresh()
   }
 
+  get compare() { return BY[this.by] ?? ((a, b) => b[this.by] - a[this.by]) }
+
   sorted(list) {
-    const by = BY[this.by] ?? ((a, b) => b[this.by] - a[this.by])
-    this.positions ??= new Map([...list].sort(by).map(({ name }, n) => [name, n]))
+    this.positions ??= new Map([...list].sort(this.compare).map(({ name }, n) => [name, n]))
     const position = ({ name }) => this.positions.get(name) ?? Infinity
-    return list.filter(({ name }) => name.toLowerCase().includes(this.query)).sort((a, b) => position(a) - position(b))
+    const found = list.filter(({ name }) => name.toLowerCase().includes(this.query))
+    return exactFirst(found.sort((a, b) => position(a) - position(b)), this.namePrefix, ({ name }) => [name])
+  }
+
+  // Names the first queue that has no row, if it would get one by sorting again.
+  sortHint(found) {
+    const [first] = found.slice(MAX_ROWS).sort(this.compare)
+    const rows = found.slice(0, MAX_ROWS).filter(({ name }) => !isNamed(name, this.query))
+    const isDue = first && rows.some((each) => this.compare(first, each) < 0)
+    return !!isDue && html`<p class="note sort-hint" role="status">${queue(first.name)} now belongs in this table.
+      ${button('order', 'Sort again', { value: this.by })}</p>`
   }
 
   get columns() {
@@ -138,7 +150,7 @@ class Queues extends Page {
         actions: html`<a class="button" href="topics.html">Topics</a><a class="button" href="events.html">Events</a>`,
       })}
       ${list.length === 0 ? gettingStarted : html`
-        ${filter('Filter queues', 'Filter by name')}
+        ${filter('Filter queues', 'Filter by name', this.sortHint(found))}
         ${table('queues', this.columns, found.slice(0, this.rows).map(row(ran)))}
         <p class="note foot" aria-live="polite">${found.length
           ? `${Math.min(found.length, MAX_ROWS)} of ${exact(found.length)} queues`

@@ -82,7 +82,8 @@ class Workflows extends Page {
           ? foundText(workflows.length, 'workflow', next)
           : `${counted(live)} in progress`}.</b>
           ${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
-          !hasChildren(this.filters) && 'top-level '}workflows, newest first.`,
+          !hasChildren(this.filters) && 'top-level '}workflows, newest first${
+          this.filters.key_prefix && ', after those with exactly this key'}.`,
         actions: !this.filters.signal
           && html`<a class="button" href="${workflowsPage({ ...this.filters, signal: '*' })}">Waiting for a signal</a>`,
       })}

@@ -117,12 +117,13 @@ class Chart extends HTMLElement {
       </figure>`)
   }
 
+  // x(n) is the end of step n, so its bar lies before that.
   bars(failed, x) {
     const top = scaleTop(Math.max(1, ...failed))
     const width = Math.max(1, x(1) - 1).toFixed(1)
     const height = (value) => ((value / top) * FAILURES).toFixed(1)
     const bar = (value, n) => (value ? `M${x(n).toFixed(1)} ${FLOOR}v-${height(value)}h${width}V${FLOOR}z` : '')
-    return failed.map(bar).join('')
+    return failed.slice(1).map(bar).join('')
   }
 
   times(width) {

@@ -28,8 +28,8 @@ function chart({ title, headline, series, format }, { periods, from, to, step })
   const top = Math.max(1, ...periods.map(series[0][2]))
   const share = (ms) => `${((100 * ms) / (to - from)).toFixed(2)}%`
   const bars = (period) => {
-    const start = Math.max(period.at, from) // the first period may be counted only in part
-    const [x, length] = [share(start - from), period.at + step - start]
+    const start = Math.max(period.at, from) // the first and the last period may be counted only in part
+    const [x, length] = [share(start - from), Math.min(period.at + step, to) - start]
     return html`
       <g><title>${label(start)}: ${series.map(([, name, of]) => `${name} ${format(of(period))}`).join(', ')}</title>
         <rect class="hover" x="${x}" width="${share(length)}" height="${HEIGHT}"/>
@@ -53,15 +53,24 @@ function chart({ title, headline, series, format }, { periods, from, to, step })
 
 const key = (kind, name, value) => html`<span class="key ${kind}">${name} <b>${value}</b></span>`
 
-// The node counts by whole hours of UTC. So the charts cover the whole periods from `since` to `until`, which is
-// undefined for the present. A young history still gets fine bars. -> { periods, hours, from, to }
+// The node counts by whole hours of UTC. So the hour in which a search begins or ends is charted, unless a job has
+// ended in its other part. round: Math.floor for the beginning, Math.ceil for the end. -> where the charts do so
+async function edgeOf(path, time, round) {
+  const outer = round(time / HOUR) * HOUR
+  if (outer === time) return time
+  const [since, until] = [Math.min(time, outer), Math.max(time, outer)]
+  const { records, next } = await get('/v1/history', { path, since, until, limit: 1 })
+  return records.length || next ? outer + Math.sign(time - outer) * HOUR : outer
+}
+
+// `until` is undefined for the present. A young history still gets fine bars. -> { periods, hours, from, to }
 export async function loadCharts(path, since, until) {
-  const from = Math.max(0, Math.ceil(since / HOUR) * HOUR)
+  const [from, end] = await Promise.all(
+    [edgeOf(path, Math.max(0, since), Math.floor), until && edgeOf(path, until, Math.ceil)])
   const load = async (hours) => {
     const step = hours * HOUR
-    const to = Math.floor((until ?? now() + step) / step) * step
-    const { periods } = await get('/v1/history/stats', { path, since: from, hours })
-    return { periods: periods.filter(({ at }) => at < to), hours, from, to }
+    const { periods } = await get('/v1/history/stats', { path, since: from, until: end, hours })
+    return { periods, hours, from, to: end ?? Math.floor(now() / step + 1) * step }
   }
   const coarse = await load(hoursFor((until ?? now()) - from))
   const hours = hoursFor((until ?? now()) - (coarse.periods[0]?.at ?? from))

@@ -1,16 +1,10 @@
-// The command palette: finds pages, queues, tasks, workflows by key, and the current page's
-// actions. / opens it, ? lists the shortcuts.
+// The command palette: the dialog of the search (search.js). / opens it, ? lists the shortcuts.
 import { html, render } from '../html.js'
-import { icon, queue } from '../icons.js'
-import { queues } from '../cluster.js'
-import { historyPage, isHeaderFilter, PAGES, queuePage, taskPage, tracePage } from './routes.js'
-import { workflowPage, workflowsByKey } from '../workflows/workflow-list.js'
+import { icon } from '../icons.js'
+import { PAGES } from './routes.js'
+import { loadLists, lookUp, results, targetOf } from './search.js'
 
-const MAX_FOUND = 12
-const MAX_WORKFLOWS = 5
 const TYPING_MS = 150
-// The ids that the Python client and the nodes generate, and those of their children.
-const GENERATED_ID = /^([0-9a-f]{20}|[0-9a-z]{12}[0-9a-f]{19,})[\d.]*$/
 
 const KEYS = [
   ['/', 'Search (also Ctrl K)'],
@@ -23,19 +17,6 @@ const KEYS = [
   ...PAGES.map((item) => [`g ${item.key}`, item.title]),
 ]
 
-const entry = (mark, text, target, shown = text) => ({ mark, text, shown, ...target })
-const entries = (names) => [
-  ...PAGES.map(({ name, title, key, page }) => entry(name, title, { page, key: `g ${key}` })),
-  entry('right', 'Topics', { page: 'topics.html' }),
-  entry('right', 'Permissions', { page: 'token.html' }),
-  ...[...document.querySelectorAll('main .head .actions > button:enabled')].map((button) =>
-    entry('right', button.textContent.trim(), { button, key: button.dataset.key })),
-  ...names.map((name) => entry('queues', name, { page: queuePage(name) }, queue(name))),
-]
-
-const workflowEntry = (workflow) => entry(workflow.state, workflow.key, { page: workflowPage(workflow) }, html`
-  <b>${workflow.key}</b> <small>${workflow.workflow}: ${workflow.status}</small>`)
-
 const keyList = () => html`
   <h2>Keyboard shortcuts</h2>
   <div class="key-list">${KEYS.map(([keys, message]) => html`
@@ -44,8 +25,9 @@ const keyList = () => html`
 
 const searchField = () => html`
   <input type="search" role="combobox" aria-expanded="true" aria-controls="found" aria-label="Search"
-    placeholder="Search queues, jobs, keys, headers (order=123), pages and actions" autocomplete="off">
-  <ul id="found" role="listbox" aria-label="Results"></ul>`
+    placeholder="Search names, keys, groups, headers (order=123), pages and actions" autocomplete="off">
+  <ul id="found" role="listbox" aria-label="Results"></ul>
+  <p class="note" role="status"></p>`
 
 const found = ({ mark, shown, key }, n, at) => html`
   <li id="found-${n}" role="option" aria-selected="${n === at}">${icon(mark)}<span>${shown}</span>
@@ -61,68 +43,83 @@ export async function openPalette(part) {
   dialog.addEventListener('close', () => dialog.remove())
   dialog.addEventListener('click', ({ target }) => target === dialog && dialog.close())
   dialog.showModal()
-  if (part === 'keys') return
-  const show = search(dialog, entries([]))
-  const names = await queues().then((list) => list.map(({ name }) => name), () => [])
-  show(entries(names))
+  if (part !== 'keys') new Search(dialog).start()
 }
 
-function search(dialog, first) {
-  const input = dialog.querySelector('input')
-  const list = dialog.querySelector('ul')
-  let all = first
-  let hits = []
-  let at = 0
-  let byKey = []
-  let timer
-
-  const select = (n) => {
-    at = Math.max(0, Math.min(hits.length - 1, n))
-    render(list, hits.map((hit, i) => found(hit, i, at)))
-    list.children[at]?.scrollIntoView({ block: 'nearest' })
-    input.setAttribute('aria-activedescendant', `found-${at}`)
-  }
-  const show = () => {
-    const wanted = input.value.trim()
-    const words = wanted.toLowerCase().split(/\s+/)
-    hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, MAX_FOUND)
-    hits.push(...byKey.filter(({ text }) => wanted && text.startsWith(wanted)))
-    const task = words.length === 1 && entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) })
-    const jobs = entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) })
-    const traced = entry('history', `Find jobs with the header ${wanted}`, { page: tracePage({ header: wanted }) })
-    if (isHeaderFilter(wanted)) hits.push(traced)
-    if (wanted) hits.push(...(GENERATED_ID.test(wanted) ? [task, jobs] : [jobs, task]).filter(Boolean))
-    select(0)
-  }
-  const go = (hit) => {
-    dialog.close()
-    if (hit?.page) location.href = hit.page
-    else hit?.button.click()
-  }
-  const findWorkflows = async () => {
-    const wanted = input.value.trim()
-    const workflows = wanted ? await workflowsByKey(wanted, MAX_WORKFLOWS) : []
-    if (wanted !== input.value.trim()) return
-    byKey = workflows.map(workflowEntry)
-    if (byKey.length) show()
-  }
-  input.addEventListener('input', () => {
-    show()
-    clearTimeout(timer)
-    timer = setTimeout(findWorkflows, TYPING_MS)
+class Search {
+  hits = []
+  at = 0
+  isChosen = false // whether the user has moved the selection
+  lists = []
+  loading = loadLists().then((lists) => {
+    this.lists = lists
+    this.show()
   })
-  input.addEventListener('keydown', (event) => {
-    if (event.key === 'Escape') dialog.close() // a search field would only clear itself
+
+  constructor(dialog) {
+    this.dialog = dialog
+    this.input = dialog.querySelector('input')
+    this.list = dialog.querySelector('ul')
+  }
+
+  get wanted() { return this.input.value.trim() }
+
+  start() {
+    this.input.addEventListener('input', () => this.onInput())
+    this.input.addEventListener('keydown', (event) => this.onKey(event))
+    this.list.addEventListener('click', ({ target }) =>
+      this.go(this.hits[[...this.list.children].indexOf(target.closest('li'))]))
+    this.show()
+  }
+
+  onInput() {
+    Object.assign(this, { answers: null, isChosen: false, isEntered: false })
+    this.show()
+    clearTimeout(this.timer)
+    if (this.wanted) this.timer = setTimeout(() => this.ask(this.wanted), TYPING_MS)
+  }
+
+  async ask(wanted) {
+    await this.loading
+    const answers = await lookUp(wanted, this.lists)
+    if (wanted !== this.wanted || !this.dialog.open) return
+    this.answers = answers
+    this.show()
+    if (this.isEntered) this.go(this.hits[this.at])
+  }
+
+  onKey(event) {
+    if (event.key === 'Escape') this.dialog.close() // a search field would only clear itself
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key]
     if (!step && event.key !== 'Enter') return
     event.preventDefault()
-    if (step) select(at + step)
-    else go(hits[at])
-  })
-  list.addEventListener('click', ({ target }) => go(hits[[...list.children].indexOf(target.closest('li'))]))
-  show()
-  return (more) => {
-    all = more
-    show()
+    this.isEntered = !step
+    this.isChosen ||= !!step
+    const hit = this.hits[this.at]
+    // Enter waits for the node's answers, which may have a better match. The menu's pages must open in an outage too.
+    const isSettled = this.answers || this.isChosen || PAGES.some(({ page }) => page === hit.page)
+    if (step) this.select(this.at + step)
+    else if (isSettled) this.go(hit)
+  }
+
+  show() {
+    const chosen = this.isChosen && targetOf(this.hits[this.at])
+    const { hits, note } = results(this.wanted, [...this.lists, ...this.answers ?? []])
+    this.hits = hits
+    this.dialog.querySelector('.note').textContent = this.wanted && !this.answers ? 'Searching…' : note
+    this.select(hits.findIndex((hit) => targetOf(hit) === chosen))
+  }
+
+  select(n) {
+    this.at = Math.max(0, Math.min(this.hits.length - 1, n))
+    render(this.list, this.hits.map((hit, i) => found(hit, i, this.at)))
+    this.list.children[this.at]?.scrollIntoView({ block: 'nearest' })
+    this.input.setAttribute('aria-activedescendant', `found-${this.at}`)
+  }
+
+  go(hit) {
+    this.dialog.close()
+    if (hit?.page) location.href = hit.page
+    else hit?.button.click()
   }
 }

@@ -14,7 +14,7 @@ export const workflowOf = async (id) => (await get('/v1/workflows', { id }, { is
 
 // Up to `limit` workflows, newest first. A response can be short, so the list continues at its cursor.
 // -> { workflows, next, gaps }
-export async function listWorkflows(query, limit) {
+async function newestWorkflows(query, limit) {
   const workflows = []
   let { cursor } = query
   for (let n = 1; ; n += 1) {
@@ -25,9 +25,15 @@ export async function listWorkflows(query, limit) {
   }
 }
 
-// For a search that is useful without them: the list needs a leader, and not every text can be a key.
-export const workflowsByKey = (prefix, limit) =>
-  get('/v1/workflows', { key_prefix: prefix, limit }, { isExact: true }).then(({ workflows }) => workflows, () => [])
+// The same, but the first page begins with the workflows whose whole key is the `key_prefix`, however old they are.
+export async function listWorkflows(query, limit) {
+  const page = await newestWorkflows(query, limit)
+  const { key_prefix: key, cursor } = query
+  if (!key || cursor) return page
+  const { workflows } = page.next ? await newestWorkflows({ ...query, exact_key: key }, limit) : page
+  const isExact = (workflow) => workflow.key === key
+  return { ...page, workflows: [...workflows.filter(isExact), ...page.workflows.filter((each) => !isExact(each))] }
+}
 
 export const workflowPage = (workflow) => (workflow.archived ? recordPage(workflow) : taskPage(workflow.id))
 
