@@ -1,6 +1,6 @@
 """Documents to subscribe queues to topics. A topic is a queue ``APP/raftq-topics/NAME``; an insert there publishes."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType, field
 
@@ -13,12 +13,15 @@ from raftq.wire.documents import (
     Selector,
     TopLevelReply,
 )
+from raftq.wire.open_sets import Open
 
 MAX_SUBSCRIBERS: Final = 100  # of one topic
 MAX_SUBSCRIPTIONS: Final = 10_000
 MAX_OWED: Final = 1_000  # of the waiting messages that the list of topics examines for each
 MAX_UNROUTED: Final = 100
 NO_SUBSCRIBER: Final = "the topic has no subscriber"  # the log of such a message in the history
+
+Health: TypeAlias = Literal["held", "blocked", "unknown", "failing", "paused", "late", "healthy"]
 
 
 class SubscribeRequest(Document):
@@ -99,6 +102,11 @@ class Subscriber(Reply, kw_only=True):
     ``owed`` counts the messages that wait for this queue, among the first 1,000 that wait. ``error`` says why it
     can take no copy now; without ``read`` on the queue, that is only a code.
     A held subscription ends at ``held_until``, in ms since the epoch.
+
+    ``waiting``, ``retrying`` and ``failed`` (dead-lettered) count all jobs of the queue, as a count of jobs does. They
+    need ``read`` on it and on its dead-letter queue. ``health`` is the first of these that applies: ``held``;
+    ``blocked``, if it has an ``error``; ``unknown``, without counts; ``failing``; ``paused``, or snoozed; ``late``, if
+    a job has been claimable for five minutes; ``healthy``.
     """
 
     queue: str
@@ -108,6 +116,10 @@ class Subscriber(Reply, kw_only=True):
     held_until: int = 0
     owed: int = 0
     error: str = ""
+    health: Open[Health] = "unknown"
+    waiting: int | UnsetType = UNSET
+    retrying: int | UnsetType = UNSET
+    failed: int | UnsetType = UNSET
 
 
 class TopicStatus(Reply, kw_only=True):

@@ -42,13 +42,15 @@ class TracedJob(Reply, kw_only=True):
     """A job in its latest state. ``queue`` is the queue of its function, even after the job has ended.
 
     ``error`` is the first line of its last error, unless it has finished. ``parent`` is the id of the workflow that has
-    started it as a child.
+    started it as a child. ``arguments`` has the first 60 characters of its value, if that is JSON.
     """
 
     id: str
     queue: str
     state: Open[JobState]
     created: int
+    key: str = ""
+    arguments: str = ""
     parent: str = ""
     error: str = ""
 

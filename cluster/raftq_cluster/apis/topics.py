@@ -1,12 +1,15 @@
-"""The verb ``topics``: each topic's subscribers, its backlog, and the messages that found no subscriber."""
+"""The verb ``topics``: the health of each topic's subscribers, its backlog, and the messages that found none."""
 
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from raftq.wire import subscriptions as api
 from raftq.wire.history import SearchReply, SearchRequest
-from raftq.wire.jobs import is_under
+from raftq.wire.jobs import JobCounts, JobCountsRequest, is_under
+from raftq.wire.names import dead_letter_queue
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Result, Verb
 from raftq_cluster.apis.owed_copies import owed_copies
 from raftq_cluster.apis.reading import cut
@@ -20,6 +23,8 @@ from raftq_cluster.service.consumer import LEASE_MS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.topics.stored import Subscription
 from raftq_cluster.service.topics.subscribers import why_revoked
+
+_MAX_COUNTED: Final = 333  # functions in one request for counts
 
 
 async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -> Result:
@@ -47,6 +52,7 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
                 await _add_owed(call, service, topic, by_topic[name])
             await _add_unrouted(call, reader, topic)
         topics.append(topic)
+    await _add_health(call, service, [each for topic in topics for each in topic.subscribers])
     return index, api.TopicsReply(topics=topics, more=more)
 
 
@@ -59,6 +65,34 @@ async def _subscriber_of(service: ServiceApi, subscription: Subscription) -> api
         held_until=subscription.held_until,
         error=why_revoked(subscription, service.copy_checks),
     )
+
+
+async def _add_health(call: Call, service: ServiceApi, subscribers: list[api.Subscriber]) -> None:
+    queues = {subscriber.queue for subscriber in subscribers}
+    readable = await readable_names(service, [*queues, *map(dead_letter_queue, queues)])
+    names = sorted(name for name in queues if {name, dead_letter_queue(name)} <= readable)
+    by_name = {name: JobCounts(name=name) for name in names}
+    for start in range(0, len(names), _MAX_COUNTED):
+        request = JobCountsRequest(exact=names[start : start + _MAX_COUNTED])
+        _, reply = await call(service, "job_counts", request)
+        by_name.update((counts.name, counts) for counts in reply.functions)
+    for subscriber in subscribers:
+        if counts := by_name.get(subscriber.queue):
+            subscriber.waiting, subscriber.retrying = counts.waiting, counts.retrying
+            subscriber.failed = counts.failed
+            subscriber.health = _health_of(counts, service.now_ms())
+        if subscriber.held_until or subscriber.error:
+            subscriber.health = "held" if subscriber.held_until else "blocked"
+
+
+def _health_of(counts: JobCounts, now_ms: int) -> api.Health:
+    queue = counts.queue
+    if counts.retrying or counts.failed:
+        return "failing"
+    if queue and (queue.paused or queue.snoozed_until):
+        return "paused"
+    is_late = queue and queue.claimable_since and queue.claimable_since < now_ms - LATE_MS
+    return "late" if is_late else "healthy"
 
 
 async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> bool:

@@ -84,7 +84,7 @@ def _step(step: TimelineStep) -> Step:
         arguments=_text(step.arguments),
         result=_text(step.result),
         error=_cut(step.error),
-        attempts=_bounded(step.child_attempts) or len(step.retries) + 1,
+        attempts=_bounded(step.attempts) or 1,
         retries=[
             Retry(at=retry.at, error=_cut(retry.error), retry_at=retry.retry_at)
             for retry in step.retries[-MAX_RETRIES:]
@@ -93,6 +93,7 @@ def _step(step: TimelineStep) -> Step:
         purpose=step.purpose,
         map=_bounded(step.map),
         began=step.began,
+        child_attempts=_bounded(step.child_attempts),
     )
 
 

@@ -102,6 +102,18 @@ async def test_trace_lists_each_job_once_in_its_latest_state(client: AsyncClient
     ]
 
 
+@each_store
+async def test_trace_shows_keys_and_the_start_of_arguments(client: AsyncClient) -> None:
+    values = {"short": {"n": 7}, "long": "é" * 9_000, "large": "x" * 100_000, "bytes": b"\xff"}
+    inserts = [Insert("/shop/a", value, key=key, headers=ORDER) for key, value in values.items()]
+    await client.delete(*await client.put_many(inserts))
+    await client.put_many(inserts)
+    jobs = (await client.jobs.trace("order=7")).jobs
+    long, large = (f'"{character * 58}…' for character in "éx")
+    expected = [("short", '{"n":7}'), ("long", long), ("large", large), ("bytes", "")]
+    assert sorted((job.key, job.arguments) for job in jobs) == sorted(expected * 2)
+
+
 @pytest.mark.parametrize("service", ["memory", "shard"], indirect=True)
 async def test_trace_shows_only_readable_queues(service: Any, client: AsyncClient) -> None:
     for app in ("mail", "shop"):

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import psycopg
 import pytest
-from msgspec import json
+from msgspec import UNSET, json
 from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.services import ask, other_shard, postgres, raft, started, token
 from tests.support.in_process.shard_pair import joined_shards, moved
@@ -82,6 +82,7 @@ async def test_relay_gives_full_subscriber_one_copy_once_it_has_room(site):
         assert await received(service, POINTS, len(values)) == values
         topic = await listed_when(service, lambda topic: topic.subscribers[1].error)
         assert "max_tasks" in topic.subscribers[1].error
+        assert topic.subscribers[1].health == "blocked"
         await ask(service, "configure", pattern=MAIL)
         await listed_when(service, lambda topic: not topic.backlog)
         assert await received(service, MAIL, len(values)) == values
@@ -94,6 +95,34 @@ async def test_topics_count_messages_without_subscriber(site):
         # The counts come from separate reads, between which the relay can run.
         topic = await listed_when(service, lambda it: it.unrouted >= 2 and not it.backlog)
         assert (topic.name, topic.subscribers, topic.unrouted) == (PAID, [], 2)
+
+
+@pytest.mark.parametrize("site", [raft, postgres, apart_from_subscriptions])
+async def test_topics_report_health_and_counts_of_readable_subscribers(site):
+    async def subscribers(client):
+        (topic,) = (await ask(client, "topics")).topics
+        return [
+            (each.health, each.waiting, each.retrying, each.failed) for each in topic.subscribers
+        ]
+
+    async with site() as service:
+        for queue in (MAIL, POINTS):
+            await ask(service, "subscribe", topic=PAID, queue=queue)
+        await publish(service, *range(4))
+        await listed_when(service, lambda topic: not topic.backlog)
+        assert await subscribers(service) == [("healthy", 4, 0, 0)] * 2
+        fates = [{"delay_ms": 3_600_000}] * 2 + [{"queue": f"{MAIL}/err"}]
+        tasks = (await ask(service, "tasks", queue=MAIL, limit=3)).tasks
+        changes = [
+            {"id": task.id, "version": task.version, "err": "OSError", **fate}
+            for task, fate in zip(tasks, fates, strict=True)
+        ]
+        await ask(service, "modify", changes=changes)
+        await ask(service, "configure", pattern=POINTS, paused=True)
+        assert await subscribers(service) == [("paused", 4, 0, 0), ("failing", 1, 2, 1)]
+        team = token(service, "team", f"read:{PAID}", f"read:{MAIL}*")
+        unknown = ("unknown", UNSET, UNSET, UNSET)
+        assert await subscribers(team) == [unknown, ("failing", 1, 2, 1)]
 
 
 async def test_relay_on_postgres_copies_only_committed_sql_inserts():

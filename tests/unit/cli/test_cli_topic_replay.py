@@ -33,6 +33,13 @@ def values(client, queue):
     return sorted(task.value for task in client.tasks(queue))
 
 
+def test_rerun_to_gives_one_subscriber_one_message(queue, client):
+    publish(client, 1)
+    (record,) = client.history.search(queue=PAID).records
+    invoke(Opened(queue), "rerun", record.id, "--to", MAIL)
+    assert (values(client, MAIL), values(client, POINTS)) == ([1], [1])
+
+
 def test_replay_gives_one_subscriber_the_messages_of_a_period(queue, client):
     for value in (1, 2, 3):
         publish(client, value)

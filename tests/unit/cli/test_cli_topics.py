@@ -22,6 +22,22 @@ def test_topics_subscribe_and_unsubscribe_say_what_has_changed(queue):
     assert "was not" in run("unsubscribe", PAID, "/mail/receipt").err
 
 
+def test_topics_marks_each_subscriber_that_is_not_healthy(queue):
+    with queue.client() as client:
+        for name in ("/mail/failing", "/mail/fine", "/mail/late"):
+            client.subscriptions.add(PAID, name)
+        client.subscriptions.add(PAID, "/mail/held", in_code=True)
+        client.put(PAID, 1)
+        client.dead_letter(*client.claim("/mail/failing", wait=30), "OSError")
+        client.delete(*client.claim("/mail/fine", wait=30))
+        client.subscriptions.delete(PAID, "/mail/held")
+    queue.clock.jump(600_000)
+    ran = invoke(Opened(queue), "topics", "-o", "wide")
+    assert "/mail/failing (failing) /mail/fine /mail/held (held) /mail/late (late)" in ran.out
+    assert "/mail/failing is failing: 0 waiting, 0 retrying, 1 dead-lettered" in ran.err
+    assert "/mail/fine" not in ran.err
+
+
 def test_topics_says_why_subscriber_of_unreadable_topic_gets_nothing():
     topic = TopicStatus(name=PAID, subscribers=[Subscriber(queue="/mail/a", error="no token")])
     ran = invoke(RecordingClient(topics=TopicsReply(topics=[topic], more=False)), "topics")
@@ -36,20 +52,20 @@ def test_topics_prints_end_of_hold_as_time():
 
 
 def test_topics_shows_what_is_undelivered():
-    full = Subscriber(queue="/mail/receipt", owed=3, error="it is full")
+    full = Subscriber(queue="/mail/receipt", owed=3, error="it is full", health="blocked")
     topics = [
         TopicStatus(
             name=PAID, subscribers=[full], backlog=3, delayed=0, unrouted=100, more_unrouted=True
         ),
         TopicStatus(
-            name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a", held_until=1)]
+            name="/theirs/raftq-topics/a", subscribers=[Subscriber(queue="/mail/a", health="held")]
         ),
     ]
     ran = invoke(
         RecordingClient(topics=TopicsReply(topics=topics, more=True)), "topics", "-o", "table"
     )
     assert [line.split()[1:] for line in ran.out.splitlines()[1:]] == [
-        ["3", "0", "100+", "/mail/receipt"],
+        ["3", "0", "100+", "/mail/receipt", "(blocked)"],
         ["-", "-", "-", "/mail/a", "(held)"],
     ]
     assert "wait for /mail/receipt: it is full" in ran.err

@@ -355,6 +355,8 @@ TRACED_JOBS: Final = TableLayout(
         Column("id", "ID", _field("id")),
         Column("queue", "FUNCTION", _field("queue"), min_chars=16),
         Column("state", "STATE", _field("state")),
+        Column("key", "KEY", _field("key"), only_if_any=True, spare=True),
+        Column("arguments", "ARGUMENTS", _field("arguments"), min_chars=10, wide=True),
         Column("parent", "PARENT", _field("parent"), wide=True),
         Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS, only_if_any=True),
     ),
@@ -408,7 +410,7 @@ TOPICS: Final = TableLayout(
             "subscribers",
             "SUBSCRIBERS",
             lambda topic, _: " ".join(
-                subscriber.queue + " (held)" * bool(subscriber.held_until)
+                subscriber.queue + f" ({subscriber.health})" * (subscriber.health != "healthy")
                 for subscriber in topic.subscribers
             ),
             min_chars=24,

@@ -65,11 +65,17 @@ def _step_line(step: "TimelineStep") -> str:
         step.purpose or step.name,
         f"compensates {step.undoes}" if step.undoes else "",
         _state_text(step),
-        f"attempt {len(step.retries) + 1}" if step.retries else "",
+        _attempts_text(step),
         f"{_task_label(step)} {step.child}" if step.child else "",
         shortened(outcome if step.state == "done" else last_error.partition("\n")[0], _VALUE_CHARS),
     ]
     return f"{step.number:>3}  {'  '.join(filter(None, parts))}"
+
+
+def _attempts_text(step: "TimelineStep") -> str:
+    if step.state == "open" and step.retries and step.attempts:
+        return f"attempt {step.attempts}"  # its error follows
+    return f"{step.attempts} attempts" if step.attempts > 1 and not step.began else ""
 
 
 def _task_label(step: "TimelineStep") -> str:

@@ -51,7 +51,8 @@ def command(ctx: click.Context, path: str | None, limit: int) -> None:
 
     BACKLOG counts the messages that are due, but not yet copied to every subscriber. NO SUBSCRIBER
     counts those in the job history that nobody has received. A topic that you may not read has no counts.
-    A subscriber is held if the current code lacks its on=. Its messages wait 70 minutes for a rollback.
+    A subscriber is failing while it has retrying or dead-lettered jobs, and blocked if it can take no copy.
+    It is held if the current code lacks its on=. Its messages wait 70 minutes for a rollback.
     """
     if ctx.invoked_subcommand is not None:
         if path or ctx.get_parameter_source("limit") is not ParameterSource.DEFAULT:
@@ -65,6 +66,12 @@ def command(ctx: click.Context, path: str | None, limit: int) -> None:
     invocation.printer.rows(TOPICS, found.topics)
     for topic in found.topics:
         _report_undelivered(invocation, topic)
+    for each in {each.queue: each for topic in found.topics for each in topic.subscribers}.values():
+        if each.health != "healthy" and isinstance(each.waiting, int):
+            counts = (
+                f"{each.waiting} waiting, {each.retrying} retrying, {each.failed} dead-lettered"
+            )
+            invocation.say(f"{each.queue} is {each.health}: {counts}")
     if found.more:
         invocation.say("there are more; --limit N or --path shows them")
 

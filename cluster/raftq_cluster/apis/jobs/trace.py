@@ -10,8 +10,9 @@ import asyncio
 from time import monotonic
 from typing import Any, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, json
 
+from raftq.safe_text.printable import shortened, truncated
 from raftq.wire import documents as wire
 from raftq.wire.history import Gap, Record, SearchRequest
 from raftq.wire.names import work_queue_of
@@ -24,11 +25,22 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.jobs import ENDED_STATES
 
 _PAGE_ITEMS: Final = 100
+_MAX_VALUE_BYTES: Final = 20_000  # of a longer value, a listing has the start
+_ARGUMENTS_CHARS: Final = 60
 
 
 async def trace(call: Call, client: ServiceApi, document: TraceRequest) -> Result:
     """Return the jobs that have a header."""
     return await _Search(call, client, document).run()
+
+
+def _value_start(found: wire.Task | Record) -> str:
+    if isinstance(found, wire.Task) and found.value_start:
+        return f"{found.value_start}…"
+    text = bytes(found.value or b"")
+    if text and isinstance(found, Record) and "value" in found.truncated:
+        return json.decode(text, type=str)
+    return truncated(text, _MAX_VALUE_BYTES)
 
 
 class _Search:
@@ -58,7 +70,7 @@ class _Search:
             request = wire.TasksRequest(
                 queue=queue,
                 header=self._request.header,
-                omit_values=True,
+                max_value_bytes=_MAX_VALUE_BYTES,
                 limit=_PAGE_ITEMS,
                 cursor=FIRST_PAGE,
             )
@@ -95,6 +107,8 @@ class _Search:
             queue=queue,
             state=found.state,
             created=found.created,
+            key=found.key or "",
+            arguments=shortened(_value_start(found), _ARGUMENTS_CHARS),
             parent=found.parent or "",
             error="" if found.state == "finished" else first_line(error),
         )

@@ -551,4 +551,6 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
                 step.child_state = child.state
                 if step.kind == "job":
                     step.began = child.claimed_at or 0
-                    step.child_attempts = child.claims if child.claims > 1 else 0
+                    is_running = child.state == "running"
+                    step.attempts = child.attempt + child.expired_leases + is_running
+                    step.child_attempts = step.attempts if child.claims > 1 else 0

@@ -418,6 +418,10 @@ EXAMPLES: Final[dict[str, Example]] = {
                             "held_until": 0,
                             "owed": 0,
                             "error": "",
+                            "health": "failing",
+                            "waiting": 0,
+                            "retrying": 22,
+                            "failed": 23,
                         }
                     ],
                     "backlog": 0,

@@ -504,3 +504,52 @@ def test_progress_is_stored_with_entry_that_consumes_signal(app, jobs, log, obst
     jobs.advance()
     assert log == [5] or (obstacle, log) == ("full", [None])
     assert (handle.status().state, handle.status().progress) == ("finished", 5)
+
+
+def attempts_of_first_step(jobs, handle):
+    """Return them as the timeline and, if the workflow has ended, its record have them."""
+    with jobs.queue.client() as client:
+        found = [handle.read(), *client.history.search(id=handle.id).records]
+    return [each.steps[0].attempts for each in found]
+
+
+def test_timeline_counts_the_attempts_of_a_step(jobs, log, charging):
+    handle = charging.enqueue()
+    jobs.advance("330m")
+    assert attempts_of_first_step(jobs, handle) == [6]
+    assert "attempt 6  the bank is down" in cli(jobs, "get", handle.id)
+    log.append("fixed")
+    jobs.advance("1h")
+    assert "7 attempts" in cli(jobs, "get", handle.id)
+    handle.send("shipped")
+    jobs.advance("1s")
+    assert attempts_of_first_step(jobs, handle) == [7, 7]
+
+
+def test_timeline_counts_no_attempt_that_was_cancelled_before_it_was_due(jobs, charging):
+    handle = charging.enqueue()
+    jobs.advance("90m")
+    handle.cancel()
+    jobs.advance("1s")
+    assert attempts_of_first_step(jobs, handle) == [2, 2]
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_timeline_counts_no_snooze_of_a_child_as_an_attempt(app, jobs, failures):
+    errors = [OSError()] * failures + [raftq.Snooze("1h")] * 2
+
+    @app.job(backoff="1s")
+    def pack() -> None:
+        if errors:
+            raise errors.pop(0)
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.child(pack)
+
+    handle = order.enqueue()
+    jobs.advance("90m")
+    assert attempts_of_first_step(jobs, handle) == [failures]
+    jobs.advance("1h")
+    assert attempts_of_first_step(jobs, handle) == [failures + 1] * 2
+    assert "queued for" not in cli(jobs, "get", handle.id)
