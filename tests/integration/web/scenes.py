@@ -207,6 +207,22 @@ def rerun_record(shop: Shop, name: str) -> Scene:
     return Scene(path, "Rerun", partial(stored, shop, name), [("f", "waiting", "first")], outdate)
 
 
+def undo(page: str, shop: Shop, name: str) -> Scene:
+    client, queue = shop.client, f"/{name}/f"
+    client.configure(queue, history="1h")
+    task = job(shop, name, "waiting")
+    client.jobs.cancel(id=task.id)
+    cancelled_at = client.time()
+
+    def cancel_again() -> None:
+        client.requeue(id=task.id)
+        until(lambda: client.time() > cancelled_at, "the time has advanced")
+        client.jobs.cancel(id=task.id)
+
+    path = url(page, id=task.id)
+    return Scene(path, "Undo", partial(stored, shop, name), [WAITING], cancel_again)
+
+
 def report(shop: Shop, id_: str) -> Any:
     return shop.client.workflows.list(id=id_)[0]
 
@@ -283,6 +299,8 @@ SCENES: dict[str, Callable[[Shop, str], Scene]] = {
     "task.cancelWorkflow": partial(of_failed_workflow, "Cancel", "cancelled"),
     "workflows.signal": partial(signal, "workflows"),
     "record.rerun": rerun_record,
+    "task.undo": partial(undo, "task"),
+    "record.undo": partial(undo, "record"),
     "queue.requeue": partial(
         of_errors, "queue", "Requeue 3", [WAITING, WAITING, ("f", "waiting", 2)]
     ),

@@ -21,6 +21,7 @@ import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model
 import { exactFirst } from '../lib/matching.js'
 import { eventsPage, failedPage, queuePage, taskPage, workflowsPage } from '../lib/navigation/routes.js'
 import { listWorkflows, workflowTable } from '../lib/workflows/workflow-list.js'
+import { topicIfAny, topicSection, topicSummary } from '../lib/topics.js'
 import { Page } from '../lib/page.js'
 
 const ROWS = 50
@@ -190,7 +191,7 @@ class Queue extends Page {
     resume: () => resumeQueue(this.name),
     pauseGroup: () => changeGroup('pause', this.name, this.group),
     resumeGroup: () => changeGroup('resume', this.name, this.group),
-    add: () => addTask(this.name, this.data.list[0]?.value ?? this.data.list[0]?.arguments ?? {}),
+    add: () => addTask(this.name, this.data.list[0]?.value ?? this.data.list[0]?.arguments ?? {}, this.data.topic),
     editSettings: () => editSettings(this.name, this.data.settings),
   }
 
@@ -227,16 +228,17 @@ class Queue extends Page {
     const named = states.find((each) => each === this.params.get('state'))
     this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
     const { tab, query } = this
-    const [{ list, next }, series, durations, changes, reason, { groups }] = await Promise.all([
+    const [{ list, next }, series, durations, changes, reason, { groups }, topic] = await Promise.all([
       this.loadTasks(stats),
       seriesOf(name),
       get('/v1/durations', { exact: name }),
       changesOf(name),
       !stats.waiting && stats.blocked ? reasonIn(name) : null,
       read('/v1/groups', { queue: name, limit: GROUPS }),
+      topicIfAny(name),
     ])
     return {
-      stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series,
+      stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series, topic,
       durations: durations.queues[0], change: changes.at(-1),
     }
   }
@@ -287,6 +289,7 @@ class Queue extends Page {
   view(data) { return data.why?.shared ? this.limitView(data) : this.queueView(data) }
 
   queueView({ stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series, durations, change }) {
+    const { topic } = this.data
     const { name, group, cursor } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
@@ -296,7 +299,8 @@ class Queue extends Page {
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
         title: name,
-        message: summary(stats, series, reason ?? why, hasGrown),
+        message: html`${topic && topicSummary(topic)}
+          ${(!topic || stats.paused || stats.waiting > 0) && summary(stats, series, reason ?? why, hasGrown)}`,
         actions: [
           tab === 'failed' && stats.failed > 0 &&
             button('requeue', group ? 'Requeue group' : `Requeue ${exact(stats.failed)}`,
@@ -312,6 +316,7 @@ class Queue extends Page {
           html`<a class="button" href="${eventsPage(name)}">Events</a>`,
         ],
       })}
+      <div>${topic && topicSection(topic)}</div>
       <rq-chart></rq-chart>
       <div>${group && html`<p class="note foot">The summary, the chart and the timings cover all groups.</p>`}</div>
       <div class="two">

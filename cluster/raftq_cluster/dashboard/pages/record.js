@@ -3,8 +3,9 @@ import { html } from '../lib/html.js'
 import { exact, formatElapsed, formatTime, indentedJson, line, parseError, shellQuote, placeOf } from '../lib/format.js'
 import { queue as queueName, state } from '../lib/icons.js'
 import { button, details, notice, pageHeader, section, table } from '../lib/components.js'
+import { rerunMessage, undoCancellation } from '../lib/actions/task-actions.js'
 import { rerun } from '../lib/actions/verbs.js'
-import { ApiError, preview, read } from '../lib/api.js'
+import { ApiError, preview, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { hasEnded } from '../lib/model.js'
@@ -14,6 +15,9 @@ import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '.
 import { tokensOf } from '../lib/events.js'
 import { scheduleLink } from '../lib/schedules.js'
 import { logsSection } from '../lib/tasks/logs.js'
+import { headerList, retryPolicyOf, undoButton } from '../lib/tasks/facts.js'
+import { isTopic } from '../lib/topics.js'
+import { progressOf } from '../lib/workflows/workflow-list.js'
 import { Page } from '../lib/page.js'
 import '../lib/tasks/traceback.js'
 
@@ -73,7 +77,11 @@ const relatedFacts = (record, others) => ({
     <p><a href="${recordPage(other)}">${other.state} ${formatTime(other.ended, now())}</a></p>`),
 })
 
-const jobDetails = (record, others) => details({
+// The stored job, unless it has changed since this record.
+const asEnded = ({ record, task }) => (task?.modified === record.ended ? task : null)
+
+const jobDetails = ({ record, task, policy, others }) => details({
+  Progress: progressOf({ progress: asEnded({ record, task })?.job_header?.progress }),
   Function: html`<a href="${historyPage({ path: record.queue })}">${queueName(record.queue)}</a>`,
   Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
   Parent: record.parent && html`<a class="id" href="${taskPage(record.parent)}">${record.parent}</a>`,
@@ -82,6 +90,7 @@ const jobDetails = (record, others) => details({
   Enqueued: time(record.created),
   'Queue time': elapsed({ started: record.created, ended: record.attempts?.[0]?.started }),
   Ended: time(record.ended),
+  'Retry policy': policy && `${policy} (the current setting)`,
   ...relatedFacts(record, others),
 })
 
@@ -102,7 +111,7 @@ function summary(record) {
 
 // The job of a record, if it is still stored.
 async function storedJob({ id, created }) {
-  const { tasks: [task] } = await read('/v1/tasks', { id, omit_values: true })
+  const { tasks: [task] } = await read('/v1/tasks', { id, ...SHORT_VALUES }, { isExact: true })
   return task?.created === created ? task : null
 }
 
@@ -119,6 +128,7 @@ function buttonsOf({ record, task, refusal }) {
     ? `Open the ${kind} to requeue${record.is_workflow ? ' or fork' : ''} it`
     : `Open the ${kind}`
   return [
+    undoButton(asEnded({ record, task })),
     task && html`<a class="button ${isOpen(task) && 'primary'}" href="${taskPage(task.id)}">${label}</a>`,
     !refusal && !(record.is_workflow && isOpen(task))
       && button('rerun', 'Rerun', { key: 'r', requires: `insert:${record.queue}` }),
@@ -145,7 +155,10 @@ const rerunRecord = ({ record, task }) => ({
 
 class Record extends Page {
   jobId = this.params.get('id') ?? ''
-  actions = { rerun: () => rerunRecord(this.data) }
+  actions = {
+    rerun: () => (isTopic(this.data.record.queue) ? rerunMessage(this.data.record) : rerunRecord(this.data)),
+    undo: () => undoCancellation(this.data.task),
+  }
 
   // A cursor begins with the time at which its record ended.
   async recordAt(at, newest) {
@@ -162,8 +175,8 @@ class Record extends Page {
       const detail = `The history has no ${at ? 'such ' : ''}record of ${this.jobId}`
       throw new ApiError({ code: 'not_found', detail })
     }
-    const [task, refusal] = await Promise.all([storedJob(record), rerunRefusal(record)])
-    return { record, task, refusal, others: records.filter((other) => other !== record) }
+    const [task, refusal, policy] = await Promise.all([storedJob(record), rerunRefusal(record), retryPolicyOf(record)])
+    return { record, task, refusal, policy, others: records.filter((other) => other !== record) }
   }
 
   notFound({ message }) {
@@ -173,7 +186,8 @@ class Record extends Page {
     })
   }
 
-  view({ record, task, refusal, others }) {
+  view(data) {
+    const { record, task, refusal, others } = data
     return html`
       ${pageHeader({
         breadcrumb: record.is_workflow
@@ -185,10 +199,11 @@ class Record extends Page {
         actions: buttonsOf({ record, task, refusal }),
       })}
       ${refusal && html`<div class="notices">${notice('warning', 'No rerun', `${refusal}.`)}</div>`}
-      ${record.is_workflow ? this.workflowView(record, others) : this.jobView(record, others)}`
+      ${record.is_workflow ? this.workflowView(record, others) : this.jobView(data)}`
   }
 
-  jobView(record, others) {
+  jobView(data) {
+    const { record } = data
     return html`
       <div class="two job">
         <div>
@@ -199,7 +214,8 @@ class Record extends Page {
           ${attemptsSection(record, record.attempts ?? [])}
         </div>
         <aside class="section" aria-label="Details">
-          ${jobDetails(record, others)}
+          ${jobDetails(data)}
+          ${headerList(record)}
           <h3>CLI equivalent</h3>
           <rq-command line="${this.command}"></rq-command>
         </aside>
@@ -214,7 +230,9 @@ class Record extends Page {
       ${timelineSection(record, record.truncated?.includes('steps') && 'only the first steps were recorded')}
       ${signalsOf(record, asText)}
       ${logsSection(record.attempts, record.attempts && record.error, record)}
-      <div class="halves"><div>${contents('Arguments', record, 'value')}</div><div>${resultOf(record)}</div></div>
+      <div class="halves">
+        <div>${contents('Arguments', record, 'value')}${headerList(record)}</div><div>${resultOf(record)}</div>
+      </div>
       ${attemptsSection(record, record.attempts?.filter(({ outcome }) => outcome === 'expired') ?? [])}
       <div class="section"><rq-command line="${this.command}"></rq-command></div>`
   }

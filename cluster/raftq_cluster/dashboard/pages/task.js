@@ -6,14 +6,16 @@ import {
 } from '../lib/format.js'
 import { icon, state as mark } from '../lib/icons.js'
 import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
-import { cancelTask, deleteTask, editTask, moveTask, requeueTask, rerunTask } from '../lib/actions/task-actions.js'
+import {
+  cancelTask, deleteTask, editTask, moveTask, requeueTask, rerunMessage, rerunTask, undoCancellation,
+} from '../lib/actions/task-actions.js'
 import '../lib/tasks/output.js'
 import '../lib/tasks/traceback.js'
 import '../lib/tasks/timeline.js'
 import { get, read } from '../lib/api.js'
 import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
-import { describeEvent, queueOfEvent } from '../lib/events.js'
+import { describeEvent, queueOfEvent, tokensOf } from '../lib/events.js'
 import { dependencyGraph } from '../lib/tasks/dependencies.js'
 import { baseQueue, hasEnded, isSchedules } from '../lib/model.js'
 import { scheduleLink } from '../lib/schedules.js'
@@ -26,6 +28,8 @@ import {
   timelineSection, workflowBreadcrumb, workflowButtons, workflowFacts,
 } from '../lib/workflows/workflows.js'
 import { attemptsOfTask, logsSection } from '../lib/tasks/logs.js'
+import { headerList, retryPolicyOf, undoButton } from '../lib/tasks/facts.js'
+import { isTopic } from '../lib/topics.js'
 import { Page } from '../lib/page.js'
 
 const MAX_DEPENDENTS = 5
@@ -175,7 +179,8 @@ class Task extends Page {
     move: () => moveTask(this.data.task),
     cancel: () => cancelTask(this.data.task),
     delete: () => deleteTask(this.data.task),
-    rerun: () => rerunTask(this.data.task),
+    rerun: () => (isTopic(this.data.base) ? rerunMessage : rerunTask)(this.data.task),
+    undo: () => undoCancellation(this.data.task),
     signal: (value) => sendSignal(this.data.workflow, JSON.parse(value)[1]),
     resume: () => resumeWorkflow(this.data.workflow),
     fork: () => forkWorkflow(this.data.workflow),
@@ -197,6 +202,18 @@ class Task extends Page {
       this.ended = { key, attempts: task.version ? await attemptsOfTask(task) : [] }
     }
     return this.ended.attempts
+  }
+
+  // Who has cancelled or deleted a kept task: by its record, or without a history, by the event that has ended it.
+  async cancellerOf(task, { events }) {
+    if (task.state !== 'cancelled' || !hasEnded(task)) return ''
+    if (this.cancelled?.version !== task.version) {
+      const [record] = await recordsOrNone({ id: task.id, until: task.modified + 1, since: task.modified }, 1)
+      this.cancelled = { version: task.version, record }
+    }
+    const end = this.cancelled.record ?? events.findLast(({ to }) => to === task.queue) ?? {}
+    const by = end.kind !== 'done' && end.by // a holder only carries the cancellation out
+    return [by && `by ${placeOf(by)}`, tokensOf(end)].filter(Boolean).join(', ')
   }
 
   // The request reads the journal. One that is long, or has ended, is read again only when the task has changed.
@@ -249,7 +266,12 @@ class Task extends Page {
     const isJob = !!(task.kind || task.key || task.after_needs)
     const workflow = task.kind === 'workflow' && await this.workflowOf(task, state)
     const attempts = await this.attemptsOf(task)
-    return { task, history, attempts, state, reason, similar, dependencies, dependents, base, isJob, workflow }
+    const policy = !workflow && await retryPolicyOf(task)
+    const canceller = !workflow && await this.cancellerOf(task, history)
+    return {
+      task, history, attempts, policy, canceller, state, reason, similar, dependencies, dependents, base, isJob,
+      workflow,
+    }
   }
 
   view(data) {
@@ -262,7 +284,7 @@ class Task extends Page {
         breadcrumb: breadcrumbOf(base, state),
         title: titleOf(name, task.id),
         message: html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${
-          SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
+          SUMMARIES[state](task)}${data.canceller && ` (${data.canceller})`} ${reason && waitReason(reason)}`,
         actions: this.buttonsFor(state, task, base),
       })}
       <div class="two job">
@@ -276,7 +298,7 @@ class Task extends Page {
           ${historySection(history, task.created)}
         </div>
         <aside class="section" aria-label="Details">
-          ${taskDetails(task, base, state)}
+          ${taskDetails(data)}
           <h3>CLI equivalent</h3>
           <rq-command line="${line('raftq get', [task.id])}"></rq-command>
         </aside>
@@ -358,7 +380,8 @@ class Task extends Page {
     })
     // Nodes refuse other changes.
     if (isSchedules(queue)) return [html`<a class="button" href="schedules.html">Schedules</a>`, gone]
-    if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
+    // Also a failed child, which cannot be requeued.
+    if (cancelled) return hasEnded({ queue }) && [undoButton(this.data.task), rerun, gone]
     return {
       failed: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
       waiting: [edit, away, stop, gone],
@@ -384,13 +407,7 @@ class Task extends Page {
   }
 }
 
-function headerList({ headers = {} }) {
-  const entries = Object.entries(headers)
-  return entries.length > 0 && html`<h3>Headers</h3><dl class="details headers">${
-    entries.map(([name, value]) => html`<dt><code>${name}</code></dt><dd><code>${value}</code></dd>`)}</dl>`
-}
-
-const taskDetails = (task, base, state) => html`
+const taskDetails = ({ task, base, state, policy }) => html`
   ${details({
     Progress: progressOf({ progress: task.job_header?.progress }),
     Queue: isPlain(task)
@@ -403,6 +420,7 @@ const taskDetails = (task, base, state) => html`
     Inserted: formatTime(task.created, now()),
     Modified: formatTime(task.modified, now()),
     Attempts: exact(attemptsOf(task)),
+    'Retry policy': policy,
     Claims: exact(task.claims),
     'Expired leases': task.expired_leases > 0 && exact(task.expired_leases),
     Priority: task.priority !== 0 && exact(task.priority),

@@ -3,7 +3,7 @@ import { html } from '../lib/html.js'
 import { exact, formatTime, line, zone } from '../lib/format.js'
 import { queue as queueName, state } from '../lib/icons.js'
 import { empty, entered, pageHeader, searchForm, table } from '../lib/components.js'
-import { get } from '../lib/api.js'
+import { get, refusal } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { gapNotices } from '../lib/history.js'
 import { taskPage, tracePage } from '../lib/navigation/routes.js'
@@ -11,16 +11,17 @@ import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 200
 const SEARCH_MS = 5000
-const COLUMNS = [[`Created (${zone()})`], ['Job'], ['State'], ['Error', 'wide']]
+const COLUMNS = [[`Created (${zone()})`], ['Job'], ['State'], ['Arguments', 'wide']]
 
 // A task's page leads on to its record in the history if it has ended.
 const row = (job) => html`
   <tr>
     <td>${formatTime(job.created, now())}</td>
     <td class="name"><a class="row-link" href="${taskPage(job.id)}">${queueName(job.queue)}</a>
-      <p class="note under">${job.error}</p></td>
+      <p class="note"><span class="id">${job.id}</span>${job.key && html`, key <span class="id">${job.key}</span>`}</p>
+      <p class="note under">${job.error || job.arguments}</p></td>
     <td>${state(job.state)}</td>
-    <td class="wide fill clip">${job.error}</td>
+    <td class="wide fill clip"><code>${job.arguments}</code>${job.error && html`<p class="note">${job.error}</p>`}</td>
   </tr>`
 
 class Trace extends Page {
@@ -44,6 +45,7 @@ class Trace extends Page {
 
   async load() {
     if (!this.header) return { jobs: [], gaps: [] }
+    if (this.header.indexOf('=') < 1) throw refusal('enter the name of a header and its value, such as order=123')
     // The search can examine millions of records, so events do not repeat it.
     if (this.data && !this.isCached && !this.isRepeated) return this.data
     this.isRepeated = false

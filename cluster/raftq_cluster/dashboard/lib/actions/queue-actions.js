@@ -5,6 +5,7 @@ import { byUser, movedOn, read, refusal } from '../api.js'
 import { durationIn, field, textIn, valueField, valueIn, valueTextIn } from './fields.js'
 import { settingOf } from '../model.js'
 import { SETTINGS } from '../queue-settings.js'
+import { namesOf } from '../topics.js'
 
 const OF_LIMITS = [
   'paused', 'max_running', 'rate', 'max_running_per_group', 'rate_per_group', 'burst', 'shared', 'budgets',
@@ -54,10 +55,10 @@ export const changeGroup = (verb, queue, group) => ({
   },
 })
 
-export const addTask = (queue, example) => ({
+export const addTask = (queue, example, topic) => ({
   dialog: {
     title: 'Add task',
-    message: `Inserts a task into ${queue}.`,
+    message: `Inserts a task into ${queue}.${topic ? ` It is copied to all subscribers: ${namesOf(topic)}.` : ''}`,
     fields: [valueField(example), field('Delay', 'delay_ms', '', 'none; or 30s, 5m, 2h')],
     submit: 'Add',
   },

@@ -1,8 +1,12 @@
 // The actions on one task (perform.js). Each applies to the task as the page has shown it, or is refused.
+import { html } from '../html.js'
 import { line, placeOf, shellQuote } from '../format.js'
 import { byUser, movedOn, read } from '../api.js'
 import { destinationField, destinationIn, textIn, valueField, valueIn, valueTextIn } from './fields.js'
+import { missing } from '../cluster.js'
 import { baseQueue } from '../model.js'
+import { taskPage } from '../navigation/routes.js'
+import { countsOf, namesOf, topicOf } from '../topics.js'
 import { cancel, requeue, rerun } from './verbs.js'
 
 // For a verb that cannot name a version.
@@ -46,9 +50,9 @@ export const deleteTask = ({ id, version }) => ({
   },
 })
 
-const undoCancellation = (id) => ({
+export const undoCancellation = ({ id, modified }) => ({
   commands: () => [line('raftq requeue', [id], '--state cancelled')],
-  run: ({ write }) => requeue(write, id, { state: 'cancelled' }),
+  run: ({ write }) => requeue(write, id, { state: 'cancelled', before: modified }),
 })
 
 // A running task gets a new version with each renewal. So this spares only a later task with the same id.
@@ -65,7 +69,7 @@ export const cancelTask = ({ id, state, claimant, created }) => ({
   commands: () => [line('raftq cancel', [id])],
   async run(run) {
     const done = await cancel(run.write, id, { before: created },
-      ({ undoable }) => undoable && run.offerUndo(undoCancellation(id)))
+      ({ undoable }) => undoable && run.offerUndo(undoCancellation({ id })))
     return run.toast.undo ? done : `${done}. This is final.`
   },
 })
@@ -77,6 +81,38 @@ export const rerunTask = (task) => ({
     return `${await rerun(write, task.id)} enqueued with the same value`
   },
 })
+
+const choice = (to, label, isDisabled) => html`
+  <label><input type="radio" name="to" value="${to}" required ${isDisabled && html`disabled`}>${label}</label>`
+
+// source: the kept task of a topic's message, or its record. No recipient is chosen in advance.
+export async function rerunMessage(source) {
+  const { id, queue, cursor } = source
+  const { name, subscribers } = await topicOf(baseQueue(queue))
+  const only = (subscriber) => choice(subscriber.queue,
+    `Only ${subscriber.queue} (${[subscriber.health, countsOf(subscriber)].filter(Boolean).join(': ')})`,
+    !!missing(`insert:${subscriber.queue}`))
+  const flags = (form) => Object.entries({ '--record': cursor, '--to': textIn(form, 'to') })
+    .filter(([, value]) => value).map(([flag, value]) => `${flag} ${shellQuote(value)}`).join(' ')
+  return {
+    dialog: {
+      title: `Rerun this message of ${name}?`,
+      message: `Each recipient gets a new job, even if its first one has succeeded or can still run. The counts cover
+        all jobs of a subscriber, not only that of this message.`,
+      fields: html`<fieldset><legend class="sr-only">Recipients</legend>${subscribers.map(only)}${
+        choice('', `All subscribers: ${namesOf({ subscribers })}`)}</fieldset>`,
+      submit: 'Rerun',
+    },
+    commands: (form) => [line('raftq rerun', [id], flags(form))],
+    async run(run) {
+      if (!cursor) await requireUnchanged(source)
+      const to = textIn(run.form, 'to') || undefined
+      const newId = await rerun(run.write, id, { record: cursor, to })
+      run.nextPage = taskPage(newId)
+      return to ? `Copied to ${to} as ${newId}` : `Published again as ${newId}`
+    },
+  }
+}
 
 export function editTask({ id, version, queue, state, value, job_header: { meta, validated } = {} }) {
   const isFailed = state === 'failed'

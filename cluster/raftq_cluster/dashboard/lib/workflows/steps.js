@@ -19,9 +19,6 @@ const bar = (kind, start, end) => ({ kind, start, end: end || undefined })
 const isSnoozed = ({ state, retry_at: due, retries = [] }) =>
   state === 'open' && due > now() && due !== retries.at(-1)?.retry_at
 
-// A record's step has `attempts`. Of a child's attempts, only the last has its times.
-const attemptsOf = ({ attempts, child_attempts: ofChild, retries = [] }) => attempts ?? ofChild ?? retries.length + 1
-
 function barsOf(step) {
   const { state, started, began, ended, retries = [], undoes, child_state: childState } = step
   const kind = isSnoozed(step) ? 'wait' : undoes && state === 'done' ? 'undo' : RAN[state]
@@ -34,25 +31,27 @@ function barsOf(step) {
       ...hasResumed ? [bar(kind, due, ended)] : [],
     ]
   }
-  const before = attemptsOf(step) > 1 || childState === 'retrying' ? 'attempts' : 'queued'
+  // Of a child's claims, only the last has its times. If none of the earlier ones has failed, it has snoozed.
+  const before = step.attempts > 1 || childState === 'retrying' ? 'attempts' : step.child_attempts ? 'wait' : 'queued'
   if (began) return [bar(before, started, began), bar(kind, began, ended)]
   if (childState === 'suspended') return [bar('wait', started, ended)]
   return [bar(['waiting', 'scheduled', 'blocked', 'retrying'].includes(childState) ? before : kind, started, ended)]
 }
 
 function noteOf(step, steps) {
-  const [{ retries = [] }, attempts] = [step, attemptsOf(step)]
+  const { retries = [], attempts = 1 } = step
   if (step.error) return `${attempts > 1 ? `${attempts} attempts: ` : ''}${headlineOf(step.error)}`
   if (isSnoozed(step)) {
     return `snoozed until ${formatTime(step.retry_at, now())}${step.reason ? ` (${step.reason})` : ''}`
   }
   if (step.reason && step.child_state) return `${step.child_state}: ${step.reason}`
-  if (step.state === 'open' && retries.length) return `attempt ${attempts - 1}: ${retries.at(-1).error}`
+  if (step.state === 'open' && retries.length) return `attempt ${attempts}: ${retries.at(-1).error}`
   return [
     step.undoes && `compensates ${shortName(nameOf(steps[step.undoes - 1] ?? { kind: 'a step' }))}`,
     isEnqueued(step) && 'enqueued',
     attempts > 1 && `${attempts} attempts`,
-    step.began && attempts === 1 && `queued for ${formatElapsed(step.began - step.started)}`,
+    step.began && attempts <= 1
+      && `${step.child_attempts ? 'began after' : 'queued for'} ${formatElapsed(step.began - step.started)}`,
     !step.began && step.child_state,
     step.state === 'cancelled' && 'cancelled',
   ].filter(Boolean).join(', ')
