@@ -127,8 +127,10 @@ class Batch:
             # Leave ``is_in_batch`` set, so that later use of these unsent jobs raises an error that mentions the batch.
             return []
         for job, _ in prepared:
-            for ref in (ref_of(job), *ref_of(job).repeats):
-                ref.is_in_batch = False
+            ref = ref_of(job)
+            ref.is_in_batch = False
+            for repeat in ref.repeats:
+                repeat.is_in_batch = False
         return prepared
 
 
@@ -233,7 +235,8 @@ class _Unsent:
         # ``_idempotency_key`` is set if an earlier try of this request had an unknown outcome. The retry reuses that
         # key, so it must send exactly the same request. In that case, do not look up the dependencies' ids again.
         if not self._idempotency_key:
-            await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
+            dependents = [job for job, insert in prepared if insert.after]
+            await enqueue.look_up_dependencies(client, dependents)
         try:
             modified = await send_inserts(
                 client, enqueue.inserts_of(prepared), self._idempotency_key

@@ -50,10 +50,11 @@ class PendingJobs:
             ValueError: ``job`` would replace an earlier job, but also waits for that job, directly or indirectly.
         """
         first = self._by_key.setdefault((insert.queue, insert.key), job) if insert.key else job
-        ref, first_ref = ref_of(job), ref_of(first)
+        ref = ref_of(job)
         if first is job:
             self._by_id[ref.id] = job, insert
             return
+        first_ref = ref_of(first)
         _, holder = self._by_id[first_ref.id]
         if conflict := key_conflict(insert.queue, insert.key, insert.group, holder.group):
             raise InvalidRequest(conflict)
@@ -99,8 +100,9 @@ def record_outcome(job: Job[Any], inserted: Task | Receipt) -> None:
     """Update a handle from the response to its insert."""
     job.is_new = not inserted.duplicate
     ref = ref_of(job)
-    for each in (ref, *ref.repeats):
-        each.id = inserted.id
+    ref.id = inserted.id
+    for repeat in ref.repeats:
+        repeat.id = inserted.id
 
 
 async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
@@ -150,8 +152,8 @@ def inserts_of(prepared: Sequence[PreparedJob]) -> list[Insert]:
     Suppose that job B depends on job A, and A's key is already in use. Normally A would be skipped, and B would wait
     for an id that does not exist. So A's insert is changed to fail the whole request in that case.
     """
-    awaited = {id_ for job, _ in prepared for id_ in ref_of(job).dependencies}
-    inserts = [resolved(job, insert) for job, insert in prepared]
+    awaited = {id_ for job, insert in prepared if insert.after for id_ in ref_of(job).dependencies}
+    inserts = [resolved(job, insert) if insert.after else insert for job, insert in prepared]
     return [
         never_duplicate(insert) if insert.key and insert.id in awaited else insert
         for insert in inserts

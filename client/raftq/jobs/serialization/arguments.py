@@ -222,7 +222,7 @@ class Arguments(Result):
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> dict[str, Any] | None:
         """A fast path for :meth:`encode`. Return None unless each parameter gets a scalar of exactly its type."""
-        document = JsonObject(zip(self._types, args, strict=False))
+        document = JsonObject(zip(self._types, args))  # noqa: B905 - the keyword is slow
         if kwargs:
             document.update(kwargs)
         is_bound = len(document) == len(args) + len(kwargs)

@@ -15,7 +15,7 @@ is a tuple. Because a tuple always means a column, no field of a row may be a tu
 flattened into the row. Values, headers and error texts are not stored.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import repeat, starmap
 from typing import Any, Final, TypeAlias
 
@@ -92,13 +92,14 @@ def _pack(rows: Sequence[Any]) -> tuple[Fields, int]:
     """Return the stored form of one row or several of the same class, and its estimated size in bytes."""
     size_bytes = _ROW_BYTES
     row_class = type(rows[0])
+    if row_class is TaskRow and len(rows) == 1:  # a shortcut for the usual outcome
+        (row,) = rows
+        return _stored_task(row), size_bytes + len(row.after)
     if row_class is TaskRow:
-        optional_count = 0
-        for row in rows:
-            optional_count = max(optional_count, len(row.optional))
-            size_bytes += len(row.after)
-        flat = list(map(_stored_task, rows, repeat(optional_count)))
-    elif row_class is Posted:
+        return _pack_columns(
+            _task_columns(rows), size_bytes + sum([len(row.after) for row in rows])
+        )
+    if row_class is Posted:
         # ``needs_fork`` came with ``rules.KEEPS_SIGNALS``. Storing it when it is unused would change old digests.
         count = None if any(row.needs_fork for row in rows) else -1
         flat = [astuple(row)[:count] for row in rows]
@@ -106,19 +107,34 @@ def _pack(rows: Sequence[Any]) -> tuple[Fields, int]:
         flat = [astuple(row._replace(value=b"") if row_class is DocRow else row) for row in rows]
     if len(flat) == 1:
         return flat[0], size_bytes
-    first, *others = zip(*flat, strict=True)
+    return _pack_columns(zip(*flat, strict=True), size_bytes)
+
+
+def _pack_columns(full_columns: Iterable[Fields], size_bytes: int) -> tuple[Fields, int]:
+    """Reduce the columns of several rows, and add the size of the remaining items to ``size_bytes``."""
+    first, *others = full_columns
     columns = [first, *[each[0] if each.count(each[0]) == len(each) else each for each in others]]
     whole_columns = sum([type(column) is tuple for column in columns])
-    return tuple(columns), size_bytes + _ITEM_BYTES * len(rows) * whole_columns
+    return tuple(columns), size_bytes + _ITEM_BYTES * len(first) * whole_columns
 
 
-def _stored_task(row: TaskRow, optional_count: int) -> Fields:
-    """Return a task's row as a flat tuple, without its value, headers and error text.
+def _task_columns(rows: Sequence[TaskRow]) -> Iterable[Fields]:
+    """Like ``_stored_task``, for the columns of several rows. Their optional fields are padded to one length."""
+    columns = dict(
+        zip(TaskRow.__struct_fields__, zip(*map(astuple, rows), strict=True), strict=True)
+    )
+    columns["value"] = (b"",) * len(rows)
+    columns["err"] = tuple([err and _OMITTED for err in columns["err"]])
+    optional = columns.pop("optional")
+    count = max(map(len, optional))
+    padded = map(without_contents, optional, repeat(count)) if count else ()
+    return [*columns.values(), *zip(*padded, strict=True)]
 
-    The tuple ends with exactly ``optional_count`` optional fields, so that all rows of a list have the same length.
-    """
+
+def _stored_task(row: TaskRow) -> Fields:
+    """Return a task's row as a flat tuple, without its value, headers and error text."""
     stored = astuple(row._replace(value=b"", err=row.err and _OMITTED))[:OPTIONAL_POSITION]
-    return stored + without_contents(row.optional, optional_count) if optional_count else stored
+    return stored + without_contents(row.optional, len(row.optional)) if row.optional else stored
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType, convert, json
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from raftq.wire import docs, membership, task_logs
 from raftq.wire import documents as wire
@@ -181,6 +181,21 @@ def _tasks(rows: Sequence[TaskRow], *, with_value: bool) -> list[wire.Task]:
     return [task_document(row, with_value=with_value) for row in rows]
 
 
+def _inserted_tasks(rows: Sequence[TaskRow]) -> list[wire.Task]:
+    """Convert new tasks. In a batch, most differ only by id and value, and copying a document is much faster."""
+    if len(rows) == 1:
+        return [task_document(rows[0], with_value=False)]
+    tasks: list[wire.Task] = []
+    previous = None
+    for row in rows:
+        if (others := replace(row, id="", value=b"")) == previous:
+            tasks.append(replace(tasks[-1], id=row.id))
+        else:
+            tasks.append(task_document(row, with_value=False))
+            previous = others
+    return tasks
+
+
 def checked(outcome: Outcome, index: int, type_: type[T]) -> T:
     """Return the outcome if it has the expected type.
 
@@ -216,7 +231,7 @@ def render_modify(index: int, outcome: Outcome) -> wire.ModifyReply:
     """Return the reply to a modification. Raises ``Refusal`` if the outcome is not a success."""
     modified = checked(outcome, index, Modified)
     reply = wire.ModifyReply(
-        inserted=_tasks(modified.inserted, with_value=False),
+        inserted=_inserted_tasks(modified.inserted),
         changed=_tasks(modified.changed, with_value=False),
     )
     if modified.docs_inserted or modified.docs_changed or modified.sets:
