@@ -48,6 +48,7 @@ async def limit_problems(
             problem = await _stall(service, wait, members, now_ms)
         else:
             problem = await _long_wait(service, wait, members, held_back, now_ms)
+            problem = problem or await _debt(service, wait, held_back, now_ms)
         if problem:
             problems.append(
                 replace(problem, tasks=sum(queue.ready for queue in held_back), queue=name)
@@ -117,6 +118,23 @@ async def _long_wait(
     why = f"Tasks are due, but none ends: {reason.text}."
     do = f"check the {'costs of the jobs' if wait.balance else 'dependency'}; {reason.do}"
     return Problem(kind="no_progress", what=what, why=why, do=do, since=since)
+
+
+async def _debt(
+    service: ServiceApi, wait: LimitWait, held_back: Sequence[QueueStats], now_ms: int
+) -> Problem | None:
+    """Note a budget's debt. It is only a note, because the budget works as it was set."""
+    if wait.balance is None:
+        return None
+    reason = shared_reason(wait, now_ms, await readable_in(service, held_back[0]))
+    return Problem(
+        kind="budget_overdrawn",
+        severity="note",
+        what="A budget is in debt",
+        why=f"No task that uses it can start: {reason.text}.",
+        do=reason.do,
+        since=min(queue.oldest_ready_at or now_ms for queue in held_back),
+    )
 
 
 async def _stall(

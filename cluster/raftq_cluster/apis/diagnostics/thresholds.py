@@ -5,6 +5,8 @@ from typing import Final
 # A queue is unserved if no worker has asked for its tasks for this long. That is longer than a deployment takes to
 # replace a worker, and short enough that operators are alerted within 15 seconds.
 UNSERVED_MS: Final = 12_000
+# A worker that holds no task is seen at least this often. That allows for the time in which nodes exchange their lists.
+POLLING_MS: Final = 3_000
 # A workflow or job is reported once it has been unable to continue for this long. The delay avoids false alarms during
 # a rolling deploy, when a worker with the right version of the code may not have started yet.
 STUCK_MS: Final = 20_000

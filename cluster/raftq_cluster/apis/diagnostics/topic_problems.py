@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq.safe_text.command_line import command_line
 from raftq.wire.diagnosis import Problem
+from raftq.wire.durations import format_duration
 from raftq.wire.names import FUNCTIONS_SUFFIX, is_topic
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read
 from raftq_cluster.apis.diagnostics.task_problems import MAX_FAILURES
@@ -66,16 +67,23 @@ async def _blocked_problems(
     problems = []
     for topic in sorted(topics)[:MAX_PROBLEMS_PER_KIND]:
         own = [subscription for subscription in subscriptions if subscription.topic == topic]
+        held_until = {subscription.queue: subscription.held_until for subscription in own}
         for queue, owed in (await owed_copies(service, topic, own)).items():
             if owed.reason or not owed.is_subscribed:
-                problems.append(_blocked_problem(topic, queue, owed))
+                held_ms = held_until.get(queue, 0) - service.now_ms()
+                problems.append(_blocked_problem(topic, queue, owed, held_ms))
     return problems
 
 
-def _blocked_problem(topic: str, queue: str, owed: Owed) -> Problem:
-    if owed.is_subscribed:
+def _blocked_problem(topic: str, queue: str, owed: Owed, held_ms: int) -> Problem:
+    unsubscribe = command_line("raftq topics unsubscribe", topic, queue)
+    if held_ms > 0:
+        left = format_duration(held_ms)
+        why = f"Its subscription is held: {owed.reason}. Without one in {left}, it misses them."
+        do = f"roll back, or end the subscription now: {unsubscribe}"
+    elif owed.is_subscribed:
         why = f"They cannot be copied: {owed.reason}."
-        do = f"remove that cause, or: {command_line('raftq topics unsubscribe', topic, queue)}"
+        do = f"remove that cause, or: {unsubscribe}"
     else:
         why = "Their publisher's code declares it, but it has not subscribed. They wait for up to 70 minutes."
         do = "start a worker for it"

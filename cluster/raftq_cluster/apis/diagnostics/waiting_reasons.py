@@ -34,7 +34,7 @@ from raftq.wire.journal.forks import advised_step, fork_command
 from raftq.wire.names import SUSPECT_EXPIRED_LEASES, is_done_queue, is_topic, role_of
 from raftq.wire.worker_names import host_of
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
-from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
+from raftq_cluster.apis.diagnostics.thresholds import POLLING_MS, UNSERVED_MS
 from raftq_cluster.apis.workflows.rules import waits_of
 from raftq_cluster.apis.workflows.status import CANCELLING, status_text, with_child
 from raftq_cluster.backends.status import WorkerStatus
@@ -547,8 +547,7 @@ async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> 
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
         do = restart_advice(queue, last.name, is_plain=is_plain)
         return Reason(code="no_worker", text=f"{text}; {ended}", do=do)
-    has_live_worker = any(name in worker.queues and not worker.ended_at for worker in workers)
-    if not queue.claimed and not has_live_worker:
+    if not await _has_worker(service, queue, workers):
         # The queue has never had a worker, or its last worker exited less than ``UNSERVED_MS`` ago.
         do = "start a worker for it with raftq work, unless these are external jobs"
         if is_plain:
@@ -571,6 +570,25 @@ async def worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) -> 
         text = f"{text}, the first for {format_duration(now_ms - since)}"
         do = f"{do}; or see what the first is doing: {command_line('raftq get', oldest_id)}"
     return Reason(code="busy", text=text, do=do)
+
+
+async def _has_worker(
+    service: ServiceApi, queue: QueueStats, workers: Sequence[WorkerStatus]
+) -> bool:
+    """Return whether a worker that has not ended polls a queue, or is busy with a task.
+
+    A worker that stops between two claims is never marked as ended, so being listed is not enough.
+    """
+    listed = [worker for worker in workers if queue.name in worker.queues and not worker.ended_at]
+    since_ms = service.now_ms() - POLLING_MS
+    if any(worker.last_seen_at > since_ms for worker in listed):
+        return True
+    if queue.claimed and not await _is_abandoned(service, queue, workers):
+        return True
+    for worker in listed:
+        if await _holds_tasks(service, worker):
+            return True
+    return False
 
 
 def _free_slots_reason(queue: QueueStats) -> Reason:

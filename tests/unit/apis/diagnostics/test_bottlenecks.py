@@ -7,10 +7,10 @@ import pytest
 import pytest_asyncio
 from tests.support.in_process.held_backend import HeldBackend
 from tests.support.in_process.services import ask
-from tests.support.state_machine.task_table import change, claim, configure, modify
+from tests.support.state_machine.task_table import change, claim, configure, modify, target
 
 from raftq_cluster.apis.diagnostics.problems import find_problems
-from raftq_cluster.apis.diagnostics.thresholds import LATE_MS
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, POLLING_MS, UNSERVED_MS
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import with_fields
@@ -89,6 +89,37 @@ async def test_reason_does_not_advise_more_slots_to_worker_between_two_claims(no
 async def test_reason_advises_more_slots_to_worker_whose_claim_was_filled(node: Node) -> None:
     await node.poll("/m/a", slots=32)
     assert (await node.reason("/m/a")).do == "start more consumers"
+
+
+async def code_of_limit(node: Node) -> str:
+    (row,) = (await ask(node.service, "bottlenecks")).bottlenecks
+    assert row.code == (await node.reason("/m/a")).code
+    return str(row.code)
+
+
+async def test_bottlenecks_report_no_worker_after_a_stop_between_two_claims(node: Node) -> None:
+    await node.share(max_running=5)
+    (task,) = await node.poll("/m/a", "/m/b", slots=1)
+    await node.service.run([modify(claimant="w", deletes=[target(task)])])
+    node.backend.clock_ms += POLLING_MS
+    assert await code_of_limit(node) == "no_worker"
+
+
+async def test_bottlenecks_count_a_silent_worker_that_holds_a_task(node: Node) -> None:
+    await node.share(max_running=5)
+    await node.poll("/m/a", "/m/b", slots=1)
+    node.backend.clock_ms += POLLING_MS
+    assert await code_of_limit(node) == "busy"
+
+
+async def test_bottlenecks_report_no_worker_while_the_last_one_drains(node: Node) -> None:
+    await node.share(max_running=5)
+    await node.poll("/m/a", slots=1)
+    await node.poll("/m/b", slots=1)
+    stop = node.service.claim(claim("/m/a", "/m/b", claimant="w", limit=0), 1_000, lambda *_: None)
+    assert await code_of_limit(node) == "busy"
+    stop()
+    assert await code_of_limit(node) == "no_worker"
 
 
 @pytest.mark.parametrize(
@@ -306,6 +337,18 @@ async def test_problems_report_a_long_debt_once_for_the_budget(
     assert [(row.kind, row.queue) for row in problems] == [
         ("no_progress", "/m/tokens")
     ] * is_reported
+
+
+@pytest.mark.parametrize(("rate", "is_reported"), [("6000/m", False), ("600/h", True)])
+async def test_problems_note_a_long_debt_before_it_has_lasted_long(
+    node: Node, rate: str, is_reported: bool
+) -> None:
+    await overdraw(node, rate=rate)
+    problems = [row for row in await node.problems_after(UNSERVED_MS + 1) if "budget" in row.why]
+    assert [(row.kind, row.severity, row.queue) for row in problems] == [
+        ("budget_overdrawn", "note", "/m/tokens")
+    ] * is_reported
+    assert "/m/tokens" not in repr(await find_problems(node.reader_of("/m/a")))
 
 
 async def test_problems_report_plans_of_a_limit_that_nothing_uses(node: Node) -> None:

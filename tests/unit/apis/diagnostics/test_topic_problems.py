@@ -37,6 +37,18 @@ async def test_topic_problems_name_full_subscriber_and_its_limit(node):
     assert await problems(token(node.service, "other", "all:/other/*")) == []
 
 
+async def test_topic_problems_say_when_held_subscription_loses_its_messages(node):
+    await node.subscribe(MAIL, POINTS, in_code=True)
+    await node.ask("unsubscribe", topic=PAID, queue=MAIL)
+    assert await problems(node.service) == []
+    await node.publish(1, 2)
+    await node.after(600_000)
+    (problem,) = [it for it in await problems(node.service) if it.kind == "topic_blocked"]
+    assert (problem.queue, problem.tasks) == (PAID, 2)
+    assert "wait for a rollback. Without one in 1h00m, it misses them." in problem.why
+    assert problem.do == f"roll back, or end the subscription now: {UNSUBSCRIBE}"
+
+
 async def test_topic_problems_report_backlog_of_abandoned_subscriber(node):
     await node.subscribe(MAIL)
     await node.publish(1, 2)
