@@ -16,7 +16,7 @@ from raftq import Client, Credentials
 WAIT_MS = 120_000  # a loaded machine
 TABS = 3
 IS_IDLE = "import('/ui/lib/updates.js').then(({ needsFetch }) => !needsFetch(performance.now()))"
-FIVE_SECONDS_LATER = "import('/ui/lib/api.js').then(({ node }) => { node.lastResponseAt -= 5000 })"
+FIVE_SECONDS_LATER = "import('/ui/lib/api.js').then(({ node }) => { node.quietMs += 5000 })"
 HIDE = """() => {
     Object.defineProperty(document, 'hidden', { value: true })
     document.dispatchEvent(new Event('visibilitychange'))

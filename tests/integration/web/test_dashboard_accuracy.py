@@ -167,10 +167,8 @@ def test_page_claims_nothing_about_the_present_without_its_node(
 ) -> None:
     page = shop.open(path)
     page.route("**/v1/**", lambda route: route.abort())
-    page.evaluate(
-        "import('/ui/lib/api.js').then(({ node }) => { node.lastResponseAt = -Infinity })"
-    )
     page.evaluate("document.querySelector('main > *').refresh()")
+    page.evaluate("import('/ui/lib/api.js').then(({ node }) => { node.quietMs += 5000 })")
     expect(page.locator(".notices").first).to_contain_text("unreachable")
     expect(page.locator(".summary")).to_contain_text("is unknown")
     expect(page.locator("main")).not_to_contain_text(claim)

@@ -1,12 +1,12 @@
 // Client for the public API (docs/http.md) of the node that served the dashboard.
 import { parse, stringify } from './json.js'
+import { reauthenticate } from './reauthenticate.js'
 
 const TOKEN = 'raftq-token'
 const ACCOUNT = 'raftq-account'
 const TIMEOUT_MS = 15_000
 const MAX_ATTEMPTS = 4
 const BACKOFF_MS = 500
-const GRACE_MS = 5000
 
 // Stored per tab, until the tab is closed.
 export const token = {
@@ -24,8 +24,8 @@ export const token = {
   },
 }
 
-// The node's state, according to the latest responses.
-export const node = { id: '', hasLeader: true, lastResponseAt: -Infinity }
+// The node's state, according to the latest responses. watchdog.js counts quietMs, the time since the last one.
+export const node = { id: '', hasLeader: true, quietMs: 0, awaitsSignIn: false, isRejected: false }
 
 // The actor recorded in events: "dashboard" or "dashboard:TOKEN_NAME".
 export const claimant = { name: 'dashboard' }
@@ -44,11 +44,8 @@ export const refusal = (detail, field) => new ApiError({ code: 'invalid', detail
 export const movedOn = (subject, field) =>
   refusal(`${subject} has changed since the page showed it. Look at it again`, field)
 
-const unreachable = () =>
+export const unreachable = () =>
   new ApiError({ code: 'unreachable', detail: `${node.id || location.host} is unreachable`, retryable: true })
-
-// An outage is not reported during a grace period, because the node may be restarting or failing over.
-export const isTransient = ({ code }) => code === 'unreachable' && performance.now() - node.lastResponseAt < GRACE_MS
 
 // The node refuses a blank filter. An empty `schedule` is the one in code, and an empty `id` must not select all.
 const isOmitted = (name, value) => value === undefined || (value === '' && !['schedule', 'id'].includes(name))
@@ -82,15 +79,18 @@ async function send(method, path, options = {}) {
     throw isRefused ? refusal(`a proxy has responded with ${response.status}`) : unreachable()
   }
   node.id = response.headers.get('X-Raftq-Node') ?? node.id
-  node.lastResponseAt = performance.now()
+  node.quietMs = 0
   const document = (isExact ? parse : JSON.parse)(responseText)
   if (response.ok) {
     isSignedIn ||= options.secret === undefined
+    node.isRejected = false
     return document
   }
-  const isExpired = document.code === 'unauthenticated' && options.secret === undefined && !options.isRetry
-  if (!isExpired || !await renewed(secret)) throw new ApiError(document)
-  return send(method, path, { ...options, isRetry: true })
+  if (document.code === 'unauthenticated' && options.secret === undefined) {
+    if (!options.isRetry && await renewed(secret)) return send(method, path, { ...options, isRetry: true })
+    node.isRejected = true
+  }
+  throw new ApiError(document)
 }
 
 export const signIn = (account) => send('POST', '/ui/sign-in', { secret: '', body: account })
@@ -135,9 +135,16 @@ async function renew() {
       if (error.retryable) throw error
     }
   }
-  if (isSignedIn) await (await import('./reauthenticate.js')).reauthenticate(token, randomKey())
-  else redirectToSignIn()
-  return isSignedIn
+  if (!isSignedIn) {
+    redirectToSignIn()
+    return false
+  }
+  node.awaitsSignIn = true
+  const account = await reauthenticate(randomKey())
+  node.awaitsSignIn = false
+  if (!account) return startOver()
+  token.save(account)
+  return true
 }
 
 // Downloads a file; onProgress(bytes) aborts by returning false. A truncated download throws.

@@ -1,16 +1,23 @@
 // The base class of pages: load() fetches data when it may be stale, and view() renders it. A button names one of the
 // page's `actions`, or else a method. If loading fails, the last data stays, with a notice in place of its summary.
+// Data that is not live shows its age.
 import { html, render } from './html.js'
-import { clock, exact, sentence } from './format.js'
+import { exact, formatTime, sentence } from './format.js'
 import { empty, notice, pageHeader } from './components.js'
-import { ApiError, isTransient, node } from './api.js'
+import { ApiError, node, unreachable } from './api.js'
 import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
 import { perform } from './actions/perform.js'
-import { poll, yieldToBrowser } from './poll.js'
+import { INTERVAL_MS, poll, yieldToBrowser } from './poll.js'
+import { isSilent } from './watchdog.js'
 import './command.js'
 
 const REPEAT_MS = 500 // within this time, a second press of an action's button or key is a slip
+const LATE_MS = 3000 // if a refresh is this late, the page shows its age
 const NOT_FOUND = ['task_not_found', 'schedule_not_found', 'not_found']
+const DENIALS = {
+  forbidden: ['Permission denied', 'Ask your administrator for access.'],
+  unauthenticated: ['Token rejected', 'Sign out, and sign in again.'],
+}
 
 // The lost voters that would restore the quorum.
 function nodesToStart(all) {
@@ -35,6 +42,10 @@ const truncationNote = () => html`
 const noAccess = (name) => notice('warning', `${name} has no permission to view tasks`,
   'Ask your administrator for the read permission on your queues, such as read:/shop/*.')
 
+const ageNote = (at) => html`
+  <p class="age note">As of ${formatTime(at, Date.now())}
+    <button class="bare" type="button" data-action="reload">Refresh</button></p>`
+
 // The last data of recently visited URLs.
 const cache = new Map()
 const MAX_CACHED = 20
@@ -44,11 +55,16 @@ const keyOf = (button) => `${button.dataset.action} ${button.value}`
 export class Page extends HTMLElement {
   actions = {} // by name, functions that get their button's value, and return an action for perform.js
   pending = new Set() // the keys of the buttons whose actions are in progress
+  isDue = true // whether a snapshot must be loaded
+  isLate = false // whether a refresh is overdue
+  isSilent = false // whether it has reported that the node does not respond
   params = new URLSearchParams(location.search)
   group = this.params.get('group') || undefined
   isPublic = false // whether it works without the read permission
   needsQueues = false // whether it requires the complete queue list
   isPolled = false // whether its data changes without an event
+  isSnapshot = false // whether load() is so costly that only reload() repeats it
+  intervalMs = INTERVAL_MS
   reportsLeader = false // whether it reports a missing leader itself
 
   // For a page whose menu item depends on its data.
@@ -74,6 +90,7 @@ export class Page extends HTMLElement {
 
   connectedCallback() {
     if (this.data) this.rerender()
+    if (isSilent()) this.checkAge()
     this.addEventListener('click', ({ target }) => {
       const button = target.closest('[data-action]')
       if (!button) return
@@ -99,11 +116,36 @@ export class Page extends HTMLElement {
     const slip = new Promise((resolve) => { setTimeout(resolve, REPEAT_MS) })
     try {
       await perform(() => this.actions[button.dataset.action](value))
-      await Promise.all([slip, this.isConnected && this.refresh()])
+      await Promise.all([slip, this.isConnected && this.reload()])
     } finally {
       this.pending.delete(key)
       this.markPending()
     }
+  }
+
+  // Like refresh(), but it also repeats a snapshot.
+  reload() {
+    this.isDue = true
+    return this.refresh()
+  }
+
+  // Called by the watchdog, because show() may be waiting for a response.
+  checkAge() {
+    const isLate = Date.now() - this.loadedAt > this.intervalMs + LATE_MS
+    if (this.isSilent !== isSilent()) {
+      this.isSilent = isSilent()
+      if (this.isSilent) this.showError(unreachable())
+      else this.resume()
+    } else if (isLate && !this.isLate && !this.error) {
+      this.isLate = true
+      this.rerender()
+    }
+  }
+
+  // The node responds again. The summary says that the state is unknown until the page has loaded.
+  resume() {
+    if (this.error?.code === 'unreachable') this.firstElementChild.replaceChildren()
+    this.refresh()
   }
 
   markPending() {
@@ -123,17 +165,18 @@ export class Page extends HTMLElement {
         render(this, html`<div class="notices">${noAccess(name)}</div>`)
         return false
       }
-      if (needsFetch || this.isPolled) this.data = await this.load()
-      this.isCached = false
-      this.error = null
+      const fetches = this.isSnapshot ? this.isDue : needsFetch || this.isPolled
+      if (fetches) this.data = await this.load()
+      if (fetches || !this.isSnapshot) this.loadedAt = Date.now()
+      this.isDue &&= !fetches
+      Object.assign(this, { isCached: false, isLate: false, error: null })
       await yieldToBrowser()
       this.rerender()
-      this.loadedAt = Date.now()
       this.saveToCache()
       return true
     } catch (error) {
       if (!(error instanceof ApiError)) throw error
-      if (!isTransient(error)) this.showError(error)
+      if (error.code !== 'unreachable') this.showError(error) // that is for the watchdog to report
       return error.code === 'invalid' // a retry would not help
     }
   }
@@ -144,7 +187,8 @@ export class Page extends HTMLElement {
       !node.hasLeader && !this.reportsLeader && outageNotice(this.cluster),
       this.needsQueues && queueList.isTruncated && truncationNote(),
     ]
-    this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}`)
+    const age = (this.isSnapshot || this.isLate) && ageNote(this.loadedAt)
+    this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}${age}`)
     this.afterRender?.()
     if (this.error) this.showError(this.error)
   }
@@ -165,15 +209,15 @@ export class Page extends HTMLElement {
     this.error = error
     if (NOT_FOUND.includes(error.code)) this.render(this.notFound(error))
     else if (error.code === 'invalid') this.render(this.invalid(error))
-    else if (error.code === 'forbidden') this.showForbidden(error)
+    else if (error.code in DENIALS) this.showDenied(error)
     else this.showStale(error)
   }
 
-  showForbidden({ message }) {
+  showDenied({ code, message }) {
+    const [title, advice] = DENIALS[code]
     cache.clear()
     this.clear()
-    render(this, html`<div class="notices">${
-      notice('warning', 'Permission denied', `${message}. Ask your administrator for access.`)}</div>`)
+    render(this, html`<div class="notices">${notice('warning', title, `${message}. ${advice}`)}</div>`)
   }
 
   // A page whose every part is about the present has a `staleView`.
@@ -182,9 +226,10 @@ export class Page extends HTMLElement {
     if (this.staleView || !this.querySelector(':scope > .notices:first-child')) {
       render(this, html`<div class="notices"></div>${this.staleView?.()}`)
     }
-    render(this.firstElementChild, notice('warning', message, 'Retrying. The other nodes also serve this dashboard.'))
-    this.querySelector('.summary')?.replaceChildren(
-      `The current state is unknown.${this.loadedAt ? ` Last updated at ${clock(this.loadedAt)}.` : ''}`)
+    const others = this.cluster?.members.length > 1 ? ' The other nodes also serve this dashboard.' : ''
+    render(this.firstElementChild, notice('warning', message, `Retrying.${others}`))
+    const age = this.loadedAt ? ` Last updated at ${formatTime(this.loadedAt, Date.now())}.` : ''
+    this.querySelector('.summary')?.replaceChildren(`The current state is unknown.${age}`)
   }
 
   // A page with a search form keeps it, so that the user can correct it.

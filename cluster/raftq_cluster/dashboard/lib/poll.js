@@ -3,7 +3,7 @@
 // returns false on failure, and is then retried. poll() returns a function that refreshes immediately.
 import { needsFetch, onUpdate } from './updates.js'
 
-const INTERVAL_MS = 2000
+export const INTERVAL_MS = 2000
 
 // Keeps the UI responsive between steps that are slow with ten thousand queues.
 export const yieldToBrowser = () => new Promise((resolve) => { setTimeout(resolve) })

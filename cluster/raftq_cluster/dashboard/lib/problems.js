@@ -8,7 +8,7 @@ import { errorPage, queuePage, schedulesPage } from './navigation/routes.js'
 
 const ICONS = {
   no_leader: 'failed', cannot_commit: 'failed', tasks_failed: 'failed', tasks_retrying: 'failed',
-  workers_stalled: 'failed', no_worker: 'gone', node_lost: 'gone', queue_paused: 'paused',
+  workers_stalled: 'failed', no_worker: 'gone', node_lost: 'gone', queue_paused: 'paused', budget_overdrawn: 'paused',
 }
 const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
@@ -18,13 +18,15 @@ const target = ({ kind, queue: name, error }) => {
   if (['topic_blocked', 'subscription_unused'].includes(kind)) return ['topics.html', 'View topics']
   if (['no_worker', 'rollback_blocked'].includes(kind)) return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
+  if (kind === 'budget_overdrawn') return [queuePage(name), 'View details']
   if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']
   return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']
 }
 
 function extent({ kind, tasks: n, since }) {
+  if (!since) return n > 0 && `: ${tasks(n)}`
   if (!n || ['schedule_overdue', 'tasks_expiring'].includes(kind)) {
-    return !!since && `, for ${formatDuration(now() - since)}`
+    return `, for ${formatDuration(now() - since)}`
   }
   if (['queue_backlog', 'queue_paused'].includes(kind)) {
     return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`

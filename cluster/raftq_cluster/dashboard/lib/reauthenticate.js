@@ -1,15 +1,19 @@
-// Handles an expired token. The user signs in again in another tab, so that no input is lost in this one.
+// Handles an expired or revoked token. The user signs in again in another tab, so that no input is lost in this one.
+// Meanwhile, the dialog hides everything else (app.css).
 import { html, render } from './html.js'
 
-export function reauthenticate(token, channelName) {
+// Resolves to the new account, or to null if the dialog is dismissed.
+export function reauthenticate(channelName) {
   const channel = new BroadcastChannel(channelName)
   const dialog = document.createElement('dialog')
+  dialog.className = 'signed-out'
   dialog.setAttribute('aria-labelledby', 'ended')
   render(dialog, html`
     <form method="dialog">
       <div>
-        <h2 id="ended">Your session has expired</h2>
-        <p class="note">Sign in again in another tab. This page keeps your input and then continues.</p>
+        <h2 id="ended">You are signed out</h2>
+        <p class="note">Your token has expired or was revoked. Sign in again in another tab. This page keeps your input
+          and then continues.</p>
       </div>
       <p class="actions"><a class="button primary"
         href="sign-in.html?for=${channelName}" target="_blank">Sign in again</a></p>
@@ -18,13 +22,13 @@ export function reauthenticate(token, channelName) {
   dialog.showModal()
   return new Promise((resolve) => {
     channel.onmessage = ({ data: account }) => {
-      token.save(account)
+      resolve(account)
       dialog.close()
     }
-    dialog.addEventListener('close', () => { // without a token, the next request prompts again
+    dialog.addEventListener('close', () => {
       channel.close()
       dialog.remove()
-      resolve()
+      resolve(null)
     })
   })
 }

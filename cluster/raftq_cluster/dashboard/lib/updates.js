@@ -3,7 +3,9 @@
 import { token } from './api.js'
 import { policy } from './html.js'
 
-const CACHE_MS = 1000 // the maximum age of a cached response (cluster.js)
+// Data keeps changing for this long after an event: a response may be cached (cluster.js), and the node needs three
+// seconds to miss a worker that has stopped after its last task.
+const SETTLE_MS = 4000
 const MAX_AGE_MS = 15_000 // the refresh interval for data that changes without an event, such as throughput
 
 const listeners = new Map()
@@ -11,7 +13,7 @@ let isStreaming = false
 let invalidatedAt = 0
 
 export const needsFetch = (since) =>
-  !isStreaming || invalidatedAt > since - CACHE_MS || performance.now() - since > MAX_AGE_MS
+  !isStreaming || invalidatedAt > since - SETTLE_MS || performance.now() - since > MAX_AGE_MS
 // listener() is called while the element is connected, and also when the tab's visibility changes.
 export const onUpdate = (element, listener) => listeners.set(element, listener)
 

@@ -115,7 +115,7 @@ class Cluster extends Page {
   staleView() { return pageHeader({ title: 'Cluster' }) }
 
   view(cluster) {
-    const isOne = cluster.members.length === 1
+    const hasSuccessor = cluster.members.some(({ role }) => role === 'follower')
     return html`
       ${pageHeader({
         title: 'Cluster',
@@ -123,8 +123,8 @@ class Cluster extends Page {
         actions: [
           button('backUp', 'Back up', { requires: missing(ALL) && 'backup:*' }),
           cluster.backend === 'raft' && [
-            !isOne && button('transfer', 'Transfer leadership', { requires: ALL }),
-            button('verify', 'Verify replicas', { requires: ALL }),
+            cluster.leader && hasSuccessor && button('transfer', 'Transfer leadership', { requires: ALL }),
+            cluster.leader && button('verify', 'Verify replicas', { requires: ALL }),
             button('add', 'Add node', { requires: ALL }),
           ],
         ],

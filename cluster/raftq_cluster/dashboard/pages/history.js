@@ -82,6 +82,7 @@ class History extends Page {
   heading = 'Job history'
   filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name))
     .map((name) => [name, this.params.get(name)]))
+  isSnapshot = !!this.filters.text // a text search can examine millions of records
   cursor = this.params.get('cursor') ?? undefined
 
   connectedCallback() {
@@ -97,8 +98,6 @@ class History extends Page {
   searchForm() { return form(this.filters, this.data?.paths ?? []) }
 
   async load() {
-    // A text search can examine millions of records, so events do not repeat it.
-    if (this.filters.text && this.data && !this.isCached) return this.data
     const [since, until] = [timeOf(this.filters.since), timeOf(this.filters.until)]
     const recorded = (await read('/v1/settings')).settings.filter(({ history_ms: ms }) => ms)
     const retention = Math.max(DEFAULT_RETENTION, ...recorded.map(({ history_ms: ms }) => ms))

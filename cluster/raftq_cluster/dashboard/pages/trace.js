@@ -27,13 +27,13 @@ const row = (job) => html`
 class Trace extends Page {
   heading = 'Jobs by header'
   header = this.params.get('header') ?? ''
+  isSnapshot = !!this.header // the search can examine millions of records
 
   connectedCallback() {
     super.connectedCallback()
     this.addEventListener('submit', ({ target }) => {
       const { header } = entered(target)
-      this.isRepeated = header === this.header
-      if (this.isRepeated) this.refresh()
+      if (header === this.header) this.reload()
       else location.href = tracePage({ header })
     })
   }
@@ -46,9 +46,6 @@ class Trace extends Page {
   async load() {
     if (!this.header) return { jobs: [], gaps: [] }
     if (this.header.indexOf('=') < 1) throw refusal('enter the name of a header and its value, such as order=123')
-    // The search can examine millions of records, so events do not repeat it.
-    if (this.data && !this.isCached && !this.isRepeated) return this.data
-    this.isRepeated = false
     return get('/v1/trace', { header: this.header, limit: MAX_ROWS, wait_ms: SEARCH_MS })
   }
 

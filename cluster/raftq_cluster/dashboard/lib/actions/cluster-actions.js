@@ -42,6 +42,9 @@ export function backUp() {
   }
 }
 
+// In the words of `raftq cluster verify`.
+const FAULTS = { different: 'Nodes with different data', damaged: 'Nodes with damaged values' }
+
 export const verifyReplicas = () => ({
   dialog: {
     title: 'Verify replicas',
@@ -50,15 +53,20 @@ export const verifyReplicas = () => ({
     submit: 'Verify',
   },
   commands: () => ['raftq cluster verify'],
-  async run({ write }) {
+  async run(run) {
+    const { write } = run
     let found = await write('/v1/cluster/verify', {})
     while (found.members.some(({ state }) => state === 'pending')) {
       found = await write('/v1/cluster/verify', { entry: found.entry })
     }
     const { entry, members } = found
-    return members.every(({ state }) => state === 'same')
-      ? `${members.length === 1 ? 'The node is' : 'All replicas are'} consistent at log index ${exact(entry)}`
-      : members.map(({ id, state }) => `${id}: ${state}`).join(', ')
+    const findings = Map.groupBy(members.filter(({ state }) => state !== 'same'),
+      ({ state }) => FAULTS[state] ?? 'Nodes that could not be checked')
+    if (!findings.size) {
+      return `${members.length === 1 ? 'The node is' : 'All replicas are'} consistent at log index ${exact(entry)}`
+    }
+    run.outcome = members.some(({ state }) => state in FAULTS) ? 'faulty' : 'incomplete'
+    return [...findings].map(([text, nodes]) => `${text}: ${nodes.map(({ id }) => id).join(', ')}.`).join(' ')
   },
 })
 

@@ -13,6 +13,7 @@ const CHECK = 'It may have been applied, or may still be. Check that before you 
 class Run {
   isInDoubt = false // whether a write may have been applied without a response
   applied = '' // what has been done so far
+  outcome = 'done' // if the action returns; see toast.js
   nextPage = '' // opens when the action is done
 
   constructor(form, toast, release) { Object.assign(this, { form, toast, release }) }
@@ -48,7 +49,7 @@ async function submit(action, form, dialog, release) {
   if (!dialog) toast.show()
   try {
     const message = await action.run(run)
-    toast.end(run.isStopped ? 'stopped' : 'done', message)
+    toast.end(run.isStopped ? 'stopped' : run.outcome, message)
     if (run.nextPage) location.href = run.nextPage
   } catch (error) {
     if (!(error instanceof ApiError)) {

@@ -7,6 +7,8 @@ import '../command.js'
 const OUTCOMES = {
   running: ['running', 'In progress'],
   done: ['finished', 'Done'],
+  incomplete: ['warning', 'Incomplete'], // this and the next are results of a check
+  faulty: ['failed', 'Check failed'],
   stopped: ['warning', 'Stopped'],
   refused: ['failed', 'Refused'],
   unknown: ['warning', 'Outcome unknown'],
@@ -33,7 +35,7 @@ class Toast extends HTMLElement {
 
   end(outcome, message) {
     Object.assign(this, { outcome, message })
-    this.isKept ||= outcome === 'stopped' || outcome === 'unknown'
+    this.isKept ||= !['done', 'refused'].includes(outcome)
     running.delete(this)
     this.show()
   }

@@ -2,6 +2,7 @@
 // do a full page load.
 import './sidebar.js'
 import { startOver } from '../api.js'
+import { watchNode } from '../watchdog.js'
 import { pageOf } from './routes.js'
 
 const MAX_AGE_MS = 3_600_000 // after this, navigation does a full load, because the node may have been upgraded
@@ -34,5 +35,10 @@ globalThis.navigation?.addEventListener('navigate', (event) => {
 
 // The browser has kept this document for its Back button, but the token may have changed since.
 addEventListener('pageshow', ({ persisted }) => persisted && startOver())
+
+watchNode(() => {
+  sidebar.checkNode()
+  main.firstElementChild?.checkAge()
+})
 
 open()

@@ -2,9 +2,10 @@
 import { html, render } from '../html.js'
 import { icon, logo } from '../icons.js'
 import { count } from '../format.js'
-import { ApiError, isTransient, node, token } from '../api.js'
+import { ApiError, node, token } from '../api.js'
 import { canReadAll, currentToken, members, queueList, queues, readable } from '../cluster.js'
 import { poll } from '../poll.js'
+import { isSilent } from '../watchdog.js'
 import './shortcuts.js'
 import { openPalette } from './palette.js'
 import { menuOf, pageOf, PAGES } from './routes.js'
@@ -28,16 +29,20 @@ const link = ({ name, title, page }, here, badge) => html`
     ${badge && html`<span class="count ${badge.tone}">${badge.count}</span>`}
   </a>`
 
-const connectionStatus = (isOnline, identity) => html`
-  <p class="state ${isOnline ? 'healthy' : 'warning'}">
-    ${icon(isOnline ? 'healthy' : 'warning')}${
-      isOnline ? 'Connected to' : 'Cannot reach'} ${node.id || location.host}</p>
+function faultOfConnection() {
+  if (isSilent()) return 'Cannot reach'
+  return node.isRejected ? 'Token rejected by' : ''
+}
+
+const connectionStatus = (fault, identity) => html`
+  <p class="state ${fault ? 'warning' : 'healthy'}">
+    ${icon(fault ? 'warning' : 'healthy')}${fault || 'Connected to'} ${node.id || location.host}</p>
   ${identity && html`<p><a href="token.html">${identity.name || 'Authentication off'}</a>${
     !canReadAll() && `can read ${readable().join(', ') || 'no queues'}`}</p>`}`
 
 class Sidebar extends HTMLElement {
   badges = {}
-  isOnline = true
+  fault = ''
 
   connectedCallback() {
     this.setAttribute('role', 'banner')
@@ -53,18 +58,22 @@ class Sidebar extends HTMLElement {
       this.identity = await currentToken()
       const cluster = await members()
       if (needsFetch) this.badges = badgesOf(cluster, await queues())
-      this.isOnline = true
       return true
     } catch (error) {
       if (!(error instanceof ApiError)) throw error
-      this.isOnline = error.code !== 'unreachable' || isTransient(error)
       return false
     } finally {
       this.show()
     }
   }
 
+  checkNode() {
+    if (this.fault !== faultOfConnection()) this.show()
+  }
+
   show() {
+    this.fault = faultOfConnection()
+    if (node.isRejected) this.badges = {}
     const here = document.querySelector('main > *')?.menu ?? menuOf(pageOf(location))
     render(this, html`
       <a class="skip button" href="#main">Skip to content</a>
@@ -76,7 +85,7 @@ class Sidebar extends HTMLElement {
         ${PAGES.map((item) => link(item, here, this.badges[item.name]))}
       </nav>
       <div class="connection note">
-        ${connectionStatus(this.isOnline, this.identity)}
+        ${connectionStatus(this.fault, this.identity)}
         <p class="tools">
           <button class="bare" type="button" aria-label="Toggle dark mode" data-action="theme">${icon('theme')}</button>
           <button class="bare" type="button" aria-label="Keyboard shortcuts" data-action="keys"><kbd>?</kbd></button>
