@@ -152,7 +152,8 @@ class _Line:
         calls = [call for call in calls if not call.receipt.cancelled()]
         if _may_be_applied(error):
             for call in calls:
-                own_error = copy(error)  # each gets its own traceback
+                # A copy has its own traceback. An exception of another library may not allow one.
+                own_error = copy(error) if isinstance(error, RaftqError) else error
                 own_error.__cause__ = error.__cause__
                 call.receipt.set_exception(own_error)
             return

@@ -7,9 +7,10 @@ may already have been prepared with the old id, for example in a batch. :func:`r
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeAlias
 
-from raftq.client.async_client import AsyncClient, calls_of, send_inserts
+from raftq.client.async_client import AsyncClient, send_inserts
 from raftq.client.calls import insert_document
 from raftq.client.merged_inserts import send_insert
 from raftq.client.sync_client import Bridge
@@ -90,9 +91,11 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 async def send_in_order(bridge: Bridge, job: Job[Any], insert: Insert) -> None:
     """Like :func:`send`, for a caller in an event loop. The job may share a request with those of other callers."""
-    if insert.after and any(ref.xid or ref.is_by_key for ref in ref_of(job).dependencies.values()):
-        await bridge.acall(lambda client: look_up_dependencies(client, [job]))
-    document = insert_document(resolved(job, insert), calls_of(bridge.client).max_value_bytes)
+    if insert.after:
+        if any(ref.xid or ref.is_by_key for ref in ref_of(job).dependencies.values()):
+            await bridge.acall(partial(look_up_dependencies, jobs=[job]))
+        insert = resolved(job, insert)
+    document = insert_document(insert, bridge.max_value_bytes)
     record_outcome(job, await send_insert(bridge, document))
 
 

@@ -94,6 +94,7 @@ async def shop(request, monkeypatch, tmp_path) -> AsyncIterator[Shop]:
     scheme, store, has_tokens = DEPLOYMENTS[getattr(request, "param", "text")]
     grants = ["insert,change:/shop/job", "insert:/shop/add_only"]
     tokens = Tokens(tmp_path, admin=all_but("backup"), shop=grants) if has_tokens else None
+    monkeypatch.setattr(merged_inserts, "_lines", {})  # to check that none is left
     make_server = http_server if scheme == "http" else text_server
     if not request.node.get_closest_marker("real_time"):  # the virtual clock waits for no thread
         monkeypatch.setattr(Bridge, "arun", lambda bridge, start: start(bridge.client))
