@@ -19,7 +19,7 @@ def failure_details(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield the labels and lines that explain an error. ``now_ms`` is the cluster's time."""
     failure = explanation.failure
-    yield "error", [failure.error or "(no message)"]
+    yield "error", [failure.error]
     yield "queue", [failure.origin]
     yield "tasks", [f"{failure.tasks} in {failure.queue}"]
     for name, at in (("first", failure.first), ("last", failure.last)):
@@ -27,7 +27,7 @@ def failure_details(
             yield name, [f"{local_clock(at)}, {format_duration(now_ms - at)} ago"]
     compared = f"the values of {explanation.sampled} of them were compared with {explanation.others} that did not fail"
     yield "shared", [*map(_describe_trait, explanation.shared), compared]
-    selector = f"--error {quoted(failure.error)}" if failure.error else "--all"
+    selector = f"--error {quoted(failure.error)}"
     selector += f" --group {quoted(group)}" if group else ""
     yield "again", [command_line("raftq requeue", failure.queue, options=selector)]
 

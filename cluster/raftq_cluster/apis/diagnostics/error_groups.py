@@ -16,10 +16,10 @@ from raftq.safe_text.command_line import quoted
 from raftq_cluster.apis.diagnostics.local_reads import tasks_by_id
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
+from raftq_cluster.core.tables.indexes.error_masks import long_line
 from raftq_cluster.service.api import ServiceApi
 
 MAX_ERRORS: Final = 200  # only this many of the most frequent errors are grouped
-MAX_LINE_CHARS: Final = 1_000  # the length limit for an error line in a problem report
 _frames: Final = re.compile(r'^  File "([^"\n]{1,300})(", line [0-9]{1,9},)', re.MULTILINE).findall
 _step_and_type: Final = re.compile(r"[^:\n]{1,200}: [\w.]{1,200}:").match
 
@@ -52,14 +52,7 @@ class ErrorGroup(NamedTuple):
         """Return the command-line option that selects this group's tasks, for example in ``raftq requeue``."""
         if len(self.failures) > 1:
             return f"--err {quoted(self.frame)}"
-        return f"--error {quoted(self.error)}" if self.error else "--all"
-
-
-def long_line(text: str) -> str:
-    """Return the first line of a text. A very long one loses its middle, because the cause is often at the end."""
-    line = text.partition("\n")[0]
-    half = MAX_LINE_CHARS // 2
-    return line if len(line) <= MAX_LINE_CHARS else f"{line[:half]}…{line[-half:]}"
+        return f"--error {quoted(self.error)}"
 
 
 async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list[ErrorGroup]:

@@ -23,11 +23,10 @@ from raftq_cluster.apis.diagnostics.error_groups import ErrorGroup, group_errors
 from raftq_cluster.apis.diagnostics.local_reads import queue_stats, read, tasks_by_id
 from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.apis.workflows.rules import waits_of
-from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.queries import Failures, Statuses
-from raftq_cluster.core.tables.indexes.error_masks import mask_error
+from raftq_cluster.core.tables.indexes.error_masks import may_have_form, short_form
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.trends import FailingQueue
 from raftq_cluster.service.events.view import MAX_SCANS
@@ -48,7 +47,7 @@ MAX_DEPTH: Final = 5
 class _Origin(NamedTuple):
     """A filter that selects the events with which a failure began.
 
-    The error messages in ``errors`` are normalized by ``mask_error``. ``since`` is the earliest time to search.
+    The error messages in ``errors`` are normalized by ``short_form``. ``since`` is the earliest time to search.
     """
 
     queue: str
@@ -109,7 +108,9 @@ async def _describe_releases(service: ServiceApi, origin: _Origin, max_scans: in
     events = await service.events().of_queue(
         origin.queue, origin.kind, origin.since, MAX_EXAMINED, max_scans=max_scans
     )
-    workers = {event.id: event.by for event in events if mask_error(event.error) in origin.errors}
+    starts = {event.error for event in events}
+    own = {start for start in starts if any(may_have_form(start, form) for form in origin.errors)}
+    workers = {event.id: event.by for event in events if event.error in own}
     counts = Counter(filter(None, map(release_of, workers.values())))
     parts = [f"{count} in release {release}" for release, count in counts.most_common(MAX_RELEASES)]
     return f"First failures: {', '.join(parts)}." if parts else ""
@@ -134,7 +135,7 @@ async def _origin_of(service: ServiceApi, own: _Origin, examples: Sequence[TaskR
         if not (tasks := [child for child in children if child.queue == children[0].queue]):
             # The children are deleted or hidden from the client, so the origin is unknown.
             return own._replace(queue="")
-        errors = {mask_error(first_line(task.err)) for task in tasks}
+        errors = {short_form(task.err) for task in tasks}
         since = min(own.since, *[task.modified for task in tasks])
         origin = _Origin(work_queue_of(tasks[0].queue), "failed", errors, since)
     return origin

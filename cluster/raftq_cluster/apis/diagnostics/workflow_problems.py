@@ -26,7 +26,6 @@ from raftq.wire.diagnosis import Problem
 from raftq.wire.job_header import raw_header
 from raftq.wire.journal.entries import StuckReason
 from raftq.wire.names import work_queue_of
-from raftq_cluster.apis.diagnostics.error_groups import long_line
 from raftq_cluster.apis.diagnostics.local_reads import read, tasks_by_id
 from raftq_cluster.apis.diagnostics.thresholds import MAX_PROBLEMS_PER_KIND, MAX_QUEUES, STUCK_MS
 from raftq_cluster.apis.diagnostics.waiting_reasons import code_mismatch_advice
@@ -44,6 +43,7 @@ from raftq_cluster.core.queries import (
     Workflows,
 )
 from raftq_cluster.core.stored_value import loaded
+from raftq_cluster.core.tables.indexes.error_masks import long_line
 from raftq_cluster.core.tables.indexes.workflow_index import DROPPED_FIELD
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
@@ -195,7 +195,7 @@ async def _dead_child_problem(
 ) -> Problem:
     oldest = min(children, key=lambda child: child.modified)
     requeue, cancel = (command_line(f"raftq {verb}", oldest.id) for verb in ("requeue", "cancel"))
-    why = f"{oldest.id} of {oldest.origin} has failed: {long_line(oldest.err)}"
+    why = f"{oldest.id} of {work_queue_of(oldest.queue, oldest.origin)} has failed: {long_line(oldest.err)}"
     return Problem(
         kind="workflows_blocked",
         what=f"Workflows of {queue} wait for a dead-lettered child",

@@ -31,6 +31,14 @@ def is_dead_lettered(role: Role, origin: str) -> bool:
     return role == "dead_letter" or (origin != "" and role != "done")
 
 
+def failed_in(queue: str, role: Role, origin: str) -> str:
+    """Return the queue in which a task has failed, or "".
+
+    A task that has reached ``QUEUE/err`` without an error has no ``origin``, and counts as one of ``QUEUE``.
+    """
+    return origin or ((work_queue_of(queue) or queue) if role == "dead_letter" else "")
+
+
 def has_holder(task: TaskRow) -> bool:
     """Return whether a task has a lease, which may have expired.
 

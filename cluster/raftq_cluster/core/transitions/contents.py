@@ -57,7 +57,7 @@ def set_cancelled(state: State, task: Task, reason: str, code: str, canceller: s
 def set_modified(state: State, task: Task) -> None:
     """Set a task's modification time to now. ``task.work`` must not be the shared ``NO_WORK`` object."""
     # The tables of failed tasks are sorted by modification time, so remove the task and add it again.
-    if task.shared.err or task.shared.origin:
+    if task.shared.err or task.shared.origin or task.queue.role == "dead_letter":
         uncount_contents(state, task)
         task.work.modified = state.now_ms
         count_contents(state, task)
@@ -72,7 +72,7 @@ def count_contents(state: State, task: Task) -> None:
         state.task_keys.add(task)
         if len(optional) > LEADS and (leads := leads_of(optional)) and task.queue.role == "work":
             state.leading_runs.setdefault(leads, {})[task.id] = task
-    if task.shared.err or task.shared.origin:
+    if task.shared.err or task.shared.origin or task.queue.role == "dead_letter":
         add_failure(state, task)
 
 
@@ -85,7 +85,7 @@ def uncount_contents(state: State, task: Task) -> None:
             run.pop(task.id, None)
             if not run:
                 del state.leading_runs[leads_of(optional)]
-    if task.shared.origin:
+    if task.shared.origin or task.queue.role == "dead_letter":
         state.failures.remove(task)
     elif task.shared.err and not task.has_ended():
         state.retried_failures.remove(task)
@@ -125,7 +125,7 @@ def count_stored(state: State, queue: Queue, size_bytes: int, sign: int) -> None
 
 def add_failure(state: State, task: Task) -> None:
     """Index a task by its error: in ``failures`` if dead-lettered, in ``retried_failures`` if still to run."""
-    if task.shared.origin:
+    if task.shared.origin or task.queue.role == "dead_letter":
         state.failures.add(task)
     # A task that has ended, such as a workflow's failed child, can have an error but will not be retried.
     elif not task.has_ended():

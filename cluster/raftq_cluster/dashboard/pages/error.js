@@ -7,7 +7,7 @@ import '../lib/tasks/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { belongsTo, deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
-import { failedPage, queuePage, taskPage } from '../lib/navigation/routes.js'
+import { failedPage, taskPage } from '../lib/navigation/routes.js'
 import { attemptsOfTask, lastLogged, logsSection } from '../lib/tasks/logs.js'
 import { Page } from '../lib/page.js'
 
@@ -77,18 +77,17 @@ class ErrorPage extends Page {
         message: html`<b>${tasks(group.tasks)}${inGroup(this.group)}${
           group.first && ` since ${formatTime(group.first, now())}`}</b>${
           group.last && `, most recently ${ago(group.last, now())}`}${message && message !== '…' && `: ${message}`}`,
-        // No filter selects only the tasks without an error message.
-        actions: group.error ? [
+        actions: [
           button('requeue', `Requeue ${exact(group.tasks)}`, {
             key: 'r', kind: 'primary', requires: requeuePermissions(group),
           }),
           button('move', 'Move', { requires: deletePermissions(group) }),
           button('delete', 'Delete', { kind: 'danger', requires: deletePermissions(group) }),
-        ] : html`<a class="button" href="${queuePage(group.origin, 'failed', this.group)}">View queue</a>`,
+        ],
       })}
       <div class="two">
         <div>
-          <rq-traceback></rq-traceback>
+          <div>${list[0]?.err && html`<rq-traceback></rq-traceback>`}</div>
           ${logsSection(attempts && lastLogged(attempts), list[0]?.kind,
             list[0]?.kind === 'workflow' && list[0], 'of the newest task')}
           ${section('Tasks', 'newest first', html`

@@ -12,9 +12,9 @@ import { Page } from '../lib/page.js'
 const NEW_MS = 3_600_000
 const MAX_ROWS = 50
 
-const pageOf = ({ queue, origin, error, group }) =>
-  (queue ? errorPage(queue, error, group) : queuePage(origin, 'failed', group))
-const idOf = ({ queue, error }) => `${queue} ${error}`
+// Several queues can share a dead-letter queue, and each has its own rows.
+const pageOf = ({ queue, origin, error, group }) => errorPage(queue, error, group, origin)
+const idOf = ({ queue, origin, error }) => `${queue} ${origin} ${error}`
 
 const all = html`<input type="checkbox" class="all" aria-label="Select all errors">`
 const COLUMNS = [[all, 'tick'], ['Error'], ['First seen', 'n wide'], ['Last seen', 'n wide'], ['Tasks', 'n']]
@@ -24,13 +24,12 @@ const where = ({ origin, error, example, tasks: count }) => html`
 
 const row = (group) => {
   const { type, message } = titleOf(group)
-  const title = html`<b>${type}</b> <span class="what">${message}</span>`
   return html`
     <tr>
-      <td class="tick above">${group.queue && html`
-        <input type="checkbox" value="${idOf(group)}" aria-label="Select ${type} ${message}">`}</td>
+      <td class="tick above">
+        <input type="checkbox" value="${idOf(group)}" aria-label="Select ${type} ${message}"></td>
       <td class="fill">
-        ${group.origin ? html`<a class="row-link" href="${pageOf(group)}">${title}</a>` : title}
+        <a class="row-link" href="${pageOf(group)}"><b>${type}</b> <span class="what">${message}</span></a>
         ${where(group)}
       </td>
       <td class="n wide">${group.first ? ago(group.first, now()) : '–'}</td>
@@ -49,7 +48,7 @@ const retryingRow = (group) => {
         ${where(group)}</td>
       <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
-      <td class="n above">${group.queue && button('requeueRetrying', 'Requeue',
+      <td class="n above">${button('requeueRetrying', 'Requeue',
         { requires: `change:${group.origin}`, value: idOf(group) })}</td>
     </tr>`
 }

@@ -16,7 +16,6 @@ from raftq.wire.sizes import LARGE_BYTES
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.status import Status
 from raftq_cluster.backends.verification import Verification
-from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import (
     OptionalFields,
     after_needs_of,
@@ -49,7 +48,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.stored_value import Stored, loaded, start_of
 from raftq_cluster.core.tables.claim_order.budgets import amounts_of
-from raftq_cluster.core.tables.indexes.error_masks import mask_error
+from raftq_cluster.core.tables.indexes.error_masks import short_form
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_state import state_of
 from raftq_cluster.service.limits import Limits
@@ -86,7 +85,7 @@ def task_document(
     task.kind = wire.KINDS[row.kind] if row.kind else UNSET
     if row.err:  # ``error`` is a summary of ``err``, by which similar failures are grouped
         task.err = row.err
-        task.error = mask_error(first_line(row.err))
+        task.error = short_form(row.err)
     if row.after or row.group:
         task.after = row.after.split() or UNSET
         task.group = row.group or UNSET

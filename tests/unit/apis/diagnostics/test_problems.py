@@ -8,7 +8,6 @@ import pytest
 from tests.support.in_process.held_backend import START_MS, HeldBackend
 from tests.support.state_machine.task_table import change, claim, configure, modify
 
-from raftq_cluster.apis.diagnostics.error_groups import MAX_LINE_CHARS
 from raftq_cluster.apis.diagnostics.node_problems import node_problems
 from raftq_cluster.apis.diagnostics.problems import find_problems
 from raftq_cluster.apis.diagnostics.task_problems import NEW_MS
@@ -17,6 +16,7 @@ from raftq_cluster.backends.status import MemberStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.rules import FIRST
+from raftq_cluster.core.tables.indexes.error_masks import MAX_LINE_CHARS
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.trends import MIN_FAILED, MIN_FAILED_IN_A_ROW, RECENT_STEPS
 from raftq_cluster.service.refusals import Refusal

@@ -109,7 +109,7 @@ def _add_up(state: State, total: QueueTotals, queues: list[Queue], now_ms: int) 
         paused=total.paused + sum([len(queue.ready) for queue in live if queue.paused]),
         claimed=total.claimed + sum([queue.held for queue in live]),
         delayed=total.delayed + sum([queue.size - len(queue.ready) - queue.held for queue in live]),
-        failed=total.failed + sum([queue.size for queue in queues if queue.role == "dead_letter"]),
+        failed=total.failed + sum([state.failures.by_queue.get(queue.name, 0) for queue in queues]),
         finished=total.finished + sum([queue.size for queue in queues if queue.role == "done"]),
         oldest_ready_at=_earliest(
             total.oldest_ready_at, [queue.oldest_ready_at() for queue in unpaused]

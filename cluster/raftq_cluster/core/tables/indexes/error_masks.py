@@ -8,7 +8,17 @@ Numbers, ids and mail addresses are replaced with "…". Two kinds of text are k
 
 import re
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Final
+
+from raftq_cluster.core.events import MAX_ERROR_CHARS
+
+# The short form of an empty error. It needs a name, because a filter cannot be empty.
+NO_MESSAGE: Final = "(no message)"
+MAX_LINE_CHARS: Final = 1_000  # bounds the time for masking one error
+# What ``shortened`` keeps. With the hash and its two marks, that is ``MAX_ERROR_CHARS``.
+_HEAD_CHARS: Final = 120
+_TAIL_CHARS: Final = 70
 
 # Finds words to mask: those with digits (numbers, ids), "@" (mail addresses) or control characters.
 _varies = re.compile(r"[0-9@\x00-\x1f\x7f-\x9f]").search
@@ -39,6 +49,35 @@ _is_expiry_error = re.compile(
 # Ports at or above this number are usually client ports, which differ for each connection. So an address with such a
 # port is masked.
 MIN_EPHEMERAL_PORT: Final = 32_768
+
+
+def short_form(err: str) -> str:
+    """Return the text by which an error is grouped and selected: its first line, masked and shortened."""
+    line = long_line(err)
+    return shortened(mask_error(line)) if line.strip() else NO_MESSAGE
+
+
+def may_have_form(start: str, form: str) -> bool:
+    """Return whether an error can have this short form, if only the ``start`` that an event keeps is known."""
+    if len(start) < MAX_ERROR_CHARS:
+        return short_form(start) == form
+    whole_words = start.rsplit(" ", 1)[0]
+    return form.startswith(mask_error(whole_words)[:_HEAD_CHARS])
+
+
+def long_line(text: str) -> str:
+    """Return the first line of a text. A very long one loses its middle, because the cause is often at the end."""
+    line = text.partition("\n")[0]
+    half = MAX_LINE_CHARS // 2
+    return line if len(line) <= MAX_LINE_CHARS else f"{line[:half]}…{line[-half:]}"
+
+
+def shortened(line: str) -> str:
+    """Limit a line to ``MAX_ERROR_CHARS``. A hash replaces its middle, so that different lines stay different."""
+    if len(line) <= MAX_ERROR_CHARS:
+        return line
+    digest = blake2b(line.encode(), digest_size=4).hexdigest()
+    return f"{line[:_HEAD_CHARS]}…{digest}…{line[-_TAIL_CHARS:]}"
 
 
 @lru_cache(maxsize=4_096)

@@ -1,6 +1,6 @@
 """Index failed tasks by their error, so that a million failed tasks become a short list.
 
-Two errors are the same if their first lines are equal after ``mask_error``. The index depends only on the tasks that
+Two errors are the same if they have the same ``short_form``. The index depends only on the tasks that
 exist, so it is the same on every node and after a restart, and snapshots do not contain it.
 """
 
@@ -10,12 +10,12 @@ from itertools import islice, pairwise
 from sys import maxsize
 from typing import Final, NamedTuple
 
-from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import owes_outcome
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.tables.containers.sorted_list import SortedList
-from raftq_cluster.core.tables.indexes.error_masks import mask_error
+from raftq_cluster.core.tables.indexes.error_masks import long_line, short_form, shortened
 from raftq_cluster.core.tables.task import Task
+from raftq_cluster.core.tables.task_state import failed_in
 
 # A query scans this many tasks before it yields to other work.
 MAX_SCANNED: Final = 5_000
@@ -38,7 +38,7 @@ class ErrorKey(NamedTuple):
 class FailureTable:
     """An index of failed tasks, grouped by error. Each group is sorted by the time of its tasks' last change.
 
-    ``children`` maps ids to the failed tasks that have a parent. ``by_queue`` has the number of groups in each queue
+    ``children`` maps ids to the failed tasks that have a parent. ``by_queue`` has the number of tasks in each queue
     that has any.
     """
 
@@ -54,7 +54,7 @@ class FailureTable:
         tasks = self.tasks.get(key)
         if tasks is None:
             tasks = self.tasks[key] = SortedList(_time_and_id)
-            self.by_queue[key.queue] += 1
+        self.by_queue[key.queue] += 1
         tasks.add(task)
         if owes_outcome(task.shared.optional):
             self.children[task.id] = task
@@ -67,9 +67,9 @@ class FailureTable:
         self.children.pop(task.id, None)
         if not tasks.size:
             del self.tasks[key]
-            self.by_queue[key.queue] -= 1
-            if not self.by_queue[key.queue]:
-                del self.by_queue[key.queue]
+        self.by_queue[key.queue] -= 1
+        if not self.by_queue[key.queue]:
+            del self.by_queue[key.queue]
 
     def row(self, key: ErrorKey, examples: int, sample_size: int) -> Failure:
         """Return the summary of an error. At least one task must have that error.
@@ -129,11 +129,13 @@ def _sample_positions(size: int, count: int) -> list[int]:
 
 def _row(key: ErrorKey, count: int, first_ms: int, newest: list[Task]) -> Failure:
     ids = tuple([task.id for task in newest])
-    example = first_line(newest[0].row().err)
+    example = shortened(long_line(newest[0].shared.err))
     return Failure(
         key.queue, key.origin, key.error, count, first_ms, newest[0].modified, ids, example
     )
 
 
 def _key_of(task: Task) -> ErrorKey:
-    return ErrorKey(task.queue.name, task.shared.origin, mask_error(first_line(task.shared.err)))
+    queue, shared = task.queue, task.shared
+    origin = failed_in(queue.name, queue.role, shared.origin)
+    return ErrorKey(queue.name, origin, short_form(shared.err))

@@ -5,6 +5,7 @@ from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import TaskTable, change, modify
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.events import MAX_ERROR_CHARS, first_line
 from raftq_cluster.core.handlers.queries import reads
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Failure, Refused
@@ -12,7 +13,7 @@ from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import Failures, OneFailure
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.indexes import failures
-from raftq_cluster.core.tables.indexes.error_masks import mask_error
+from raftq_cluster.core.tables.indexes.error_masks import mask_error, may_have_form, short_form
 
 ERRORS = "/q/err"
 
@@ -96,6 +97,29 @@ def test_failures_counts_and_ranks_only_tasks_of_group(
 )  # fmt: skip
 def test_mask_error_keeps_codes_and_hosts_and_masks_ids(line: str, counted_as: str) -> None:
     assert mask_error(line) == counted_as
+
+
+def test_short_form_masks_and_compares_the_end_of_a_long_line() -> None:
+    start = "order 17 " + "is late " * 30
+    form = short_form(f"{start}by 5 days")
+    assert len(form) == MAX_ERROR_CHARS
+    assert form == short_form(f"{start.replace('17', '1234')}by 60 days")
+    assert form != short_form(f"{start}by 5 weeks")
+    assert may_have_form(first_line(start), form)
+    assert not may_have_form(first_line(f"no {start}"), form)
+    assert not may_have_form("order 17", form)
+    assert len(short_form(start * 100)) == MAX_ERROR_CHARS
+
+
+def test_failures_count_dead_letters_without_an_error_also_after_a_restart() -> None:
+    table = TaskTable()
+    table.insert(ERRORS, "a")
+    fail(table, "b", "")
+    expected = {(ERRORS, "/q", "(no message)"): 2}
+    assert counted(table.machine) == counted(restore(table.machine.snapshot())) == expected
+    for _ in range(2):
+        table.delete(table.claim_one(ERRORS))
+    assert counted(table.machine) == {}
 
 
 def test_queue_stats_show_failures_until_the_last_one_is_gone() -> None:
