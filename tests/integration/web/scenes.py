@@ -139,7 +139,7 @@ def of_errors(page: str, button: str, expected: Any, shop: Shop, name: str) -> S
     }.get(page, "failed.html")
     scene = Scene(path, button, partial(stored, shop, name), expected, add)
     scene.typed = {"to": f"/{name}/parked"} if button == "Move" else {}
-    scene.tick = f"/{name}/f/err {error}" if page == "failed" else ""
+    scene.tick = f"/{name}/f/err /{name}/f {error}" if page == "failed" else ""
     if is_retrying:
         scene.button = f"[value^='/{name}/f ']"
     return scene

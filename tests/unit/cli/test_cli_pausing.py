@@ -112,3 +112,14 @@ def test_queues_pause_uses_distinct_key_per_setting():
     assert len(set(keys[:3])) == 3
     assert keys[3:] == keys[:3]
     assert max(map(len, keys)) <= 128
+
+
+@pytest.mark.parametrize("arguments", [("pause",), ("resume",), ("set", "--max-running", "1")])
+def test_queues_names_the_others_if_the_name_of_a_queue_is_a_pattern(arguments) -> None:
+    mail = Mail()
+    verb, *options = arguments
+    assert "is a pattern" not in mail.run(verb, "/mail*", *options).err
+    with mail.queue.client() as client:
+        client.put("/mail*", 1)
+    warning = "/mail* is a pattern, so this also applies to /mail/in, /mail/out"
+    assert warning in mail.run(verb, "/mail*", *options, "--dry-run").err

@@ -29,6 +29,7 @@ from raftq_cluster.core.queries import (
     Time,
 )
 from raftq_cluster.core.tables.claim_order.rates import parse_rate
+from raftq_cluster.core.tables.claim_order.task_lists import RANDOM
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.service.api import ServiceApi
 
@@ -93,6 +94,7 @@ class _Finder:
             text=reason.text,
             do=reason.do,
             retries=_retry_policy(settings),
+            order="" if limit else (queues[0].order if queues else settings.order or RANDOM),
             budgets=limit.settings.budget_names if limit else [],
             budget=_use_of(limit, self._now_ms) if limit else None,
         )

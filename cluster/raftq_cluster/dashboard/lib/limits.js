@@ -15,6 +15,7 @@ const ask = (query) => get('/v1/bottlenecks', query).catch((error) => {
 })
 
 export const bottlenecksOf = async (names) => (await ask({ exact: names })).bottlenecks
+export const budgetsOf = async (limit) => (limit?.budgets?.length ? bottlenecksOf(limit.budgets) : [])
 export const sharedLimits = () => ask({ limit: MAX_LIMITS })
 
 export const throughput = ({ started_per_s: rate }) =>
@@ -33,6 +34,9 @@ const row = ({ name, ready, running, started_per_s: rate, text, budget }) => htm
 
 export const bottleneckTable = (noun, rows) => table('bottlenecks',
   [[noun], ['Waiting', 'n'], ['Running', 'n wide'], ['Starts/s', 'n'], ['Why not faster', 'wide']], rows.map(row))
+
+export const budgetList = (budgets) => html`<h3>Budgets</h3>${budgets.map(({ name, budget }) => html`
+  <p class="note foot"><a href="${queuePage(name)}">${name}</a>: ${budget?.text}</p>`)}`
 
 export function limitsSection({ bottlenecks, more, isUnknown }) {
   if (isUnknown) return html`<p class="note foot">The shared limits cannot be listed at present.</p>`

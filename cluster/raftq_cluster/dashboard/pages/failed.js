@@ -13,7 +13,7 @@ const NEW_MS = 3_600_000
 const MAX_ROWS = 50
 
 // Several queues can share a dead-letter queue, and each has its own rows.
-const pageOf = ({ queue, origin, error, group }) => errorPage(queue, error, group, origin)
+const pageOf = ({ origin, error, group }) => errorPage(origin, error, group)
 const idOf = ({ queue, origin, error }) => `${queue} ${origin} ${error}`
 
 const all = html`<input type="checkbox" class="all" aria-label="Select all errors">`

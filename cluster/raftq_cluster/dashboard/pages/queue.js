@@ -16,7 +16,7 @@ import { series as seriesOf } from '../lib/charts/series.js'
 import { now, queueOf } from '../lib/cluster.js'
 import { requeuePermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
-import { bottlenecksOf, bottleneckTable, throughput } from '../lib/limits.js'
+import { bottlenecksOf, bottleneckTable, budgetList, budgetsOf, throughput } from '../lib/limits.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
 import { exactFirst } from '../lib/matching.js'
 import { eventsPage, failedPage, queuePage, taskPage, workflowsPage } from '../lib/navigation/routes.js'
@@ -115,14 +115,18 @@ async function reasonIn(queue) {
   }
 }
 
+const progressNote = ({ job_header: header }) => header?.progress !== undefined && header.progress !== null
+  && html`<p class="note clip">Progress: <code>${valuePreview({ value: header.progress })}</code></p>`
+
 const row = (cells, isFailed) => (task) => html`
   <tr>
     <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
       ${['key', 'group']
         .map((name) => task[name] && html`<p class="note">${name} <span class="id">${task[name]}</span></p>`)}
-      <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
+      <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p>
+      <div class="under">${progressNote(task)}</div></td>
     <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
-      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
+      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}${progressNote(task)}</td>
     ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
   </tr>`
 
@@ -173,9 +177,9 @@ function settingList(name, settings, order) {
   const own = ownSettings(name, settings)
   return html`<dl class="details">${settingsFor(name, own).map((setting) => {
     const found = settingOf(name, setting.name, own.shared ? [own] : settings) // a limit inherits nothing
-    return (found || setting.name === 'order') && html`
+    return (found || (setting.name === 'order' && !!order)) && html`
       <dt title="${setting.effect}">${setting.title}</dt>
-      <dd>${settingText(setting, found?.value ?? (order || 'default'))}
+      <dd>${settingText(setting, found?.value ?? order)}
       ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
   })}</dl>`
 }
@@ -186,13 +190,31 @@ class Queue extends Page {
   cursor = this.params.get('cursor') || undefined
   failures = { queue: deadLetterQueue(this.name), origin: this.name }
   actions = {
-    requeue: () => requeueTasks([{ queue: this.failures.queue, group: this.group }]),
-    pause: () => pauseQueue(this.data.stats),
+    requeue: () => requeueTasks([this.deadLetters]),
+    pause: () => pauseQueue(this.data.stats, this.data.why?.members),
     resume: () => resumeQueue(this.name),
     pauseGroup: () => changeGroup('pause', this.name, this.group),
     resumeGroup: () => changeGroup('resume', this.name, this.group),
     add: () => addTask(this.name, this.data.list[0]?.value ?? this.data.list[0]?.arguments ?? {}, this.data.topic),
     editSettings: () => editSettings(this.name, this.data.settings),
+  }
+
+  // A search has no filter in a bulk action, so it selects the tasks that it shows, as they were then.
+  get deadLetters() {
+    const { query, list } = this.data
+    const all = { queue: this.failures.queue, group: this.group }
+    if (!query) return all
+    const before = Math.max(...list.map(({ modified }) => modified))
+    return { ...all, ids: list.map(({ id }) => id), before, search: query }
+  }
+
+  // A snooze ends by itself, so what it holds can be both resumed and paused.
+  pauseButtons(isPaused, isSnoozed) {
+    const requires = `admin:${this.name}`
+    return [
+      (isPaused || isSnoozed) && button('resume', 'Resume', { key: isPaused && 'p', requires }),
+      !isPaused && button('pause', 'Pause', { key: 'p', requires }),
+    ]
   }
 
   onSearch(_lowerCase, query) {
@@ -228,7 +250,7 @@ class Queue extends Page {
     const named = states.find((each) => each === this.params.get('state'))
     this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
     const { tab, query } = this
-    const [{ list, next }, series, durations, changes, reason, { groups }, topic] = await Promise.all([
+    const [{ list, next }, series, durations, changes, reason, { groups }, topic, budgets] = await Promise.all([
       this.loadTasks(stats),
       seriesOf(name),
       get('/v1/durations', { exact: name }),
@@ -236,16 +258,17 @@ class Queue extends Page {
       !stats.waiting && stats.blocked ? reasonIn(name) : null,
       read('/v1/groups', { queue: name, limit: GROUPS }),
       topicIfAny(name),
+      why?.uses ? bottlenecksOf([why.uses]).then(([limit]) => budgetsOf(limit)) : [],
     ])
     return {
-      stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series, topic,
+      stats, hasGrown, tab, query, list, next, reason, why, groups, budgets, settings, series, topic,
       durations: durations.queues[0], change: changes.at(-1),
     }
   }
 
   async loadLimit(why, settings) {
     const members = why.members.length ? await bottlenecksOf(why.members) : []
-    const budgets = why.budgets?.length ? await bottlenecksOf(why.budgets) : []
+    const budgets = await budgetsOf(why)
     const stats = { name: this.name, waiting: why.ready, running: why.running }
     return { why, members, budgets, settings, stats }
   }
@@ -254,8 +277,8 @@ class Queue extends Page {
     const { name } = this
     const [user, kind, setting] = why.budget ? ['Limit', 'budget', 'Budgets'] : ['Queue', 'limit', 'Uses']
     const requires = `admin:${name}`
-    // The node also advises this command during a snooze of the whole limit.
-    const isStopped = why.do.endsWith(line('raftq queues resume', [name])) || ownSettings(name, settings).paused
+    // The node advises this command during a pause or a snooze of the whole limit.
+    const hold = why.do.endsWith(line('raftq queues resume', [name])) && why.code
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
@@ -264,9 +287,7 @@ class Queue extends Page {
           <b>${count(why.running)} running, ${count(why.ready)} waiting</b>.
           ${throughput(why)} Why not faster: ${waitReason(why)}`,
         actions: [
-          !why.budget && (isStopped
-            ? button('resume', 'Resume', { key: 'p', requires })
-            : button('pause', 'Pause', { key: 'p', requires })),
+          !why.budget && this.pauseButtons(hold === 'paused' || !!ownSettings(name, settings).paused, hold === 'snoozed'),
           button('editSettings', 'Settings', { requires }),
         ],
       })}
@@ -288,12 +309,11 @@ class Queue extends Page {
 
   view(data) { return data.why?.shared ? this.limitView(data) : this.queueView(data) }
 
-  queueView({ stats, hasGrown, tab, query, list, next, reason, why, groups, settings, series, durations, change }) {
-    const { topic } = this.data
+  queueView({ stats, hasGrown, tab, query, list, next, reason, why, series, topic, ...side }) {
     const { name, group, cursor } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
-    const hasGroups = group || groups.some((each) => each.name) || list.some((each) => each.group)
+    const hasGroups = group || side.groups.some((each) => each.name) || list.some((each) => each.group)
     const tabs = Object.keys(STATES).filter((each) => !STATES[each].isRare || stats[each] || each === tab)
     return html`
       ${pageHeader({
@@ -302,15 +322,13 @@ class Queue extends Page {
         message: html`${topic && topicSummary(topic)}
           ${(!topic || stats.paused || stats.waiting > 0) && summary(stats, series, reason ?? why, hasGrown)}`,
         actions: [
-          tab === 'failed' && stats.failed > 0 &&
-            button('requeue', group ? 'Requeue group' : `Requeue ${exact(stats.failed)}`,
+          tab === 'failed' && (query ? list.length : stats.failed) > 0 &&
+            button('requeue', `Requeue ${query ? `${list.length} shown` : (group && 'group') || exact(stats.failed)}`,
               { key: 'r', kind: 'primary', requires: requeuePermissions(this.failures) }),
           group && [
             button('pauseGroup', 'Pause group', { requires }), button('resumeGroup', 'Resume group', { requires }),
           ],
-          !group && (stats.paused || stats.snoozedUntil
-            ? button('resume', 'Resume', { key: 'p', requires })
-            : button('pause', 'Pause', { key: 'p', requires })),
+          !group && this.pauseButtons(stats.paused, !!stats.snoozedUntil),
           button('add', 'Add task', { requires: `insert:${name}` }),
           button('editSettings', 'Settings', { requires }),
           html`<a class="button" href="${eventsPage(name)}">Events</a>`,
@@ -348,18 +366,26 @@ class Queue extends Page {
               href="${queuePage(name, tab, group, FIRST)}">All tasks, oldest first</a></p>`
             : !query && pager(next, { state: tab })}
         </section>
-        <aside class="section" aria-label="Timings and settings">
-          ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
-          ${durations && timings(durations)}
-          <h2>Settings</h2>
-          ${settingList(name, settings, stats.order)}
-          ${change && html`<p class="note foot">${changed(change, name)}</p>`}
-          <h3>CLI equivalent</h3>
-          <rq-command line="${group
-            ? line('raftq jobs', [name], `--group ${shellQuote(group)}`)
-            : line('raftq task list', [of(name).queue])}"></rq-command>
-        </aside>
+        ${this.aside(stats, why, of(name).queue, side)}
       </div>`
+  }
+
+  aside(stats, why, listed, { groups, budgets, settings, durations, change }) {
+    const { name, group } = this
+    return html`
+      <aside class="section" aria-label="Timings and settings">
+        ${groups.some((group) => group.name || planOf(group)) && topGroups(groups, stats)}
+        ${durations && timings(durations)}
+        <h2>Settings</h2>
+        ${settingList(name, settings, why?.order || stats.order)}
+        ${!!why?.retries && html`<p class="note foot">Retry policy: ${why.retries}.</p>`}
+        ${change && html`<p class="note foot">${changed(change, name)}</p>`}
+        ${budgets.length > 0 && budgetList(budgets)}
+        <h3>CLI equivalent</h3>
+        <rq-command line="${group
+          ? line('raftq jobs', [name], `--group ${shellQuote(group)}`)
+          : line('raftq task list', [listed])}"></rq-command>
+      </aside>`
   }
 
   afterRender() {

@@ -512,6 +512,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "text": "the shared limit /mail/smtp has reached its rate of 20/s",
                     "do": "to raise the limit: raftq queues set /mail/smtp --rate NUMBER/s",
                     "retries": "",
+                    "order": "random",
                     "budgets": [],
                     "budget": None,
                 }

@@ -76,6 +76,12 @@ async def test_bottlenecks_say_who_follows_the_retry_policy_of_a_queue(node: Nod
     assert second.retries == ""
 
 
+async def test_bottlenecks_give_the_order_of_an_empty_queue(node: Node) -> None:
+    await node.service.run([configure("/m/c", order="fifo")])
+    reply = await ask(node.service, "bottlenecks", exact=["/m/a", "/m/c", "/m/d"])
+    assert [each.order for each in reply.bottlenecks] == ["random", "fifo", "random"]
+
+
 async def test_reason_does_not_advise_more_slots_to_worker_between_two_claims(node: Node) -> None:
     await node.service.run([configure("/m/a", rate="20/s", burst=1)])
     assert len(await node.poll("/m/a", slots=32)) == 1

@@ -3,15 +3,16 @@
 import { html } from '../html.js'
 import { exact, line, sentence, shellQuote, tasks } from '../format.js'
 import { byUser, get, preview, read, refusal } from '../api.js'
-import { CANARY_SIZE, watchCanary } from './canary.js'
+import { CANARY_SIZE, canaryOf } from './canary.js'
 import { destinationField, destinationIn, textIn } from './fields.js'
-import { baseQueue, hasEnded } from '../model.js'
+import { baseQueue, hasEnded, settingOf } from '../model.js'
 import { createToast } from './toast.js'
 import { isChanged } from './verbs.js'
 
 const PROGRESS_AFTER = 10_000 // about a second of counting
 
 // A selection is { queue } for all its tasks, or a failure group. Both can name a tenant, as `group`.
+// The results of a `search` are selected by their `ids`, unless they have changed after `before`.
 // Tasks that will be retried have an empty origin, which is no filter.
 const filterOf = ({ queue, origin, error, group }) => ({ queue, origin: origin || undefined, error, group })
 const isWorkflow = (task) => task.kind === 'workflow' && !hasEnded(task)
@@ -48,15 +49,15 @@ async function* pagesOf(send, path, body) {
 // A verb yields the node's replies for one selection. send: a write, or a dry run. options: fields of the request.
 const jobVerb = (path) => (send, each, options) => pagesOf(send, path, {
   ...(each.ids ? { ids: each.ids } : { ...filterOf(each), state: each.state ?? 'failed' }),
-  max_results: CANARY_SIZE, ...options,
+  max_results: CANARY_SIZE, ...options, ...(each.before && { before: each.before }),
 })
 const requeue = jobVerb('/v1/requeue')
 const cancel = jobVerb('/v1/cancel')
 const deleteTasks = (send, each, options) => pagesOf(send, '/v1/delete-tasks', { ...filterOf(each), ...options })
 
 // Some tasks of a selection, for the texts of a dialog.
-const sampleOf = async (each) =>
-  (await read('/v1/tasks', { ...filterOf(each), state: each.state, limit: CANARY_SIZE, omit_values: true })).tasks
+const sampleOf = async (each) => (await read('/v1/tasks',
+  { ...filterOf(each), id: each.ids, state: each.state, limit: CANARY_SIZE, omit_values: true })).tasks
 
 const joined = (...texts) => texts.filter(Boolean).join(' ')
 
@@ -104,10 +105,28 @@ async function confirmable(verb, selections) {
 
 const ifWorkflows = ({ sample, workflows }, text) => (workflows > 0 || sample.some(isWorkflow)) && text
 
+// Says which filters of the page apply.
+const scopeOf = ([{ group, search }]) => joined(
+  group && `This applies only to the group ${group}.`,
+  search && `This applies only to the tasks that are shown for the filter “${search}”.`)
+
+// Names the paused queues and limits that would hold requeued tasks.
+async function pausesOf({ sample }) {
+  const { settings } = await read('/v1/settings')
+  const queues = sample.map(({ queue, origin }) => origin || baseQueue(queue))
+  const limits = queues.map((name) => settingOf(name, 'uses', settings)?.value)
+  const paused = new Set([
+    ...queues.filter((name) => settingOf(name, 'paused', settings)?.value),
+    ...settings.filter((each) => each.paused && limits.includes(each.pattern)).map(({ pattern }) => pattern),
+  ])
+  return joined(...[...paused].map((name) => `${name} is paused: its tasks will not run until it is resumed.`))
+}
+
 const filterFlags = ({ error, origin, group, state }) => joined(...Object.entries({ error, origin, group, state })
   .map(([name, value]) => value && `--${name} ${shellQuote(value)}`))
-const requeueCommand = (each, options) =>
-  line('raftq requeue', [each.queue], joined(filterFlags(each) || '--all', options))
+const requeueCommand = (each, options) => (each.ids
+  ? line('raftq requeue', each.ids, options)
+  : line('raftq requeue', [each.queue], joined(filterFlags(each) || '--all', options)))
 
 // Applies a verb to the selections, adds its replies to `tally`, and reports done(), which says what has been done.
 async function apply(run, verb, selections, options, { tally, total, done }) {
@@ -153,21 +172,23 @@ const ROLLOUT = html`<fieldset><legend class="sr-only">Rollout</legend>
   <label><input type="radio" name="how" value="all">All at once</label></fieldset>`
 
 // The toast of a small requeue then says whether its tasks have succeeded, unless it is gone by then.
-async function addOutcome(ids, toast, done) {
-  const problem = await watchCanary(ids, { isOver: () => toast.outcome !== 'running' && !toast.isConnected })
-  if (toast.isConnected) toast.end('done', `${done}. ${problem || `${ids.length === 1 ? 'It' : 'All'} completed`}.`)
+async function addOutcome(watch, total, toast, done) {
+  const problem = await watch({ isOver: () => toast.outcome !== 'running' && !toast.isConnected })
+  if (toast.isConnected) toast.end('done', `${done}. ${problem || `${total === 1 ? 'It' : 'All'} completed`}.`)
 }
 
 export async function requeueTasks(selections) {
   const found = await confirmable(requeue, selections)
   if (!found.changed) throw refusal(`Nothing was requeued. ${refusals(found)}`)
   const title = () => `Requeue ${tasks(found.changed)}`
+  const pauses = await pausesOf(found)
   const hasCanary = (form) => form.get('how') === 'first'
   return {
     dialog: {
       title,
-      message: () => joined('Each task returns to its original queue, with its attempt count reset.', ifWorkflows(found,
-        `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(found)}`)),
+      message: () => joined(scopeOf(selections),
+        'Each task returns to its original queue, with its attempt count reset.', ifWorkflows(found,
+          `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(found)}`), pauses),
       fields: found.changed > CANARY_SIZE && ROLLOUT,
       submit: title,
     },
@@ -179,17 +200,18 @@ export async function requeueTasks(selections) {
       await found.confirm()
       const [{ before, changed: total }, tally, ids] = [found, newTally(), firstIds(found)]
       const progress = { tally, total, done: () => `${tasks(tally.changed)} requeued` }
+      const watch = await canaryOf(ids)
       if (hasCanary(run.form)) {
         await apply(run, requeue, [{ ids }], { before }, progress)
         run.toast.isKept = true
-        const problem = await watchCanary(ids, {
+        const problem = await watch({
           isOver: () => run.isStopped, onProgress: (text) => run.report(text, tally.changed / total),
         })
         if (problem) throw refusal(`${problem}: the rest were not requeued`)
       }
       await apply(run, requeue, selections, { before }, progress)
       const done = summary(run, tally, found.total)
-      if (tally.changed === found.total && total <= CANARY_SIZE) addOutcome(ids, run.toast, done).catch(() => {})
+      if (tally.changed === found.total && total <= CANARY_SIZE) addOutcome(watch, total, run.toast, done).catch(() => {})
       return done
     },
   }
@@ -202,8 +224,8 @@ export async function requeueRetrying({ queue, error, group }) {
   return {
     dialog: {
       title: () => `Requeue ${tasks(found.total)} now`,
-      message: joined('They skip their backoff, and their attempt count is reset.',
-        ifWorkflows(found, 'A workflow repeats only its failing steps.')),
+      message: joined(scopeOf(selections), 'They skip their backoff, and their attempt count is reset.',
+        ifWorkflows(found, 'A workflow repeats only its failing steps.'), await pausesOf(found)),
       submit: () => `Requeue ${tasks(found.total)}`,
     },
     commands: () => selections.map((each) => requeueCommand(each)),
@@ -223,7 +245,8 @@ export async function moveTasks(selections) {
   return {
     dialog: {
       title,
-      message: joined('They keep their ids and values, and become ready immediately, with their attempt count reset.',
+      message: joined(scopeOf(selections),
+        'They keep their ids and values, and become ready immediately, with their attempt count reset.',
         ifWorkflows(found, 'Workflows are skipped, because only their own function can continue them.')),
       fields: destinationField(baseQueue(selections[0].queue)),
       submit: title,
@@ -250,7 +273,7 @@ export async function removeTasks(selections) {
   return {
     dialog: {
       title: () => `Delete ${tasks(found.total)}?`,
-      message: () => joined(
+      message: () => joined(scopeOf(selections),
         found.kept ? 'Their tracebacks are deleted,' : 'Their values and tracebacks are deleted too,',
         'and tasks that need their success are cancelled.',
         found.dependents.size > 0 && `Dependents that this affects: ${exact(found.dependents.size)}.`,

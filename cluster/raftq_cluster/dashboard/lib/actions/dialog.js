@@ -7,9 +7,9 @@ const FIELDS = 'input, select, textarea'
 
 // The node names a field by its path, such as inserts[0].delay_ms. A form's field has the last part as its name.
 function showRefusal(dialog, { field = '', message }) {
-  const input = dialog.querySelector(`[name="${CSS.escape(field.split('.').at(-1))}"]`)
+  const input = dialog.querySelector(`[name="${CSS.escape(field.split('.').at(-1).split('[')[0])}"]`)
   const box = input?.closest('fieldset') ?? input?.closest('label')
-  const label = box && (box.querySelector('legend') ?? box.firstChild).textContent
+  const label = box ? (box.querySelector('legend') ?? box.firstChild).textContent : field
   const place = box ?? dialog.querySelector('.fields') // a long form scrolls
   place.after(dialog.querySelector('.form-error'))
   render(dialog.querySelector('.form-error'), html`<b>Refused.</b> ${

@@ -7,6 +7,7 @@ import { settingOf } from '../model.js'
 import { SETTINGS } from '../queue-settings.js'
 import { namesOf } from '../topics.js'
 
+const MAX_NAMED = 20 // queues in a dialog
 const OF_LIMITS = [
   'paused', 'max_running', 'rate', 'max_running_per_group', 'rate_per_group', 'burst', 'shared', 'budgets',
 ]
@@ -21,11 +22,28 @@ export const settingsFor = (name, { shared, unit }) => SETTINGS.filter((each) =>
 const configure = (write, pattern, fields) =>
   write('/v1/settings', byUser({ pattern, ...fields, only: Object.keys(fields) }), 'PUT')
 
-export const pauseQueue = ({ name, running, waiting }) => ({
+function listed(names) {
+  const more = names.length > MAX_NAMED ? ` and ${exact(names.length - MAX_NAMED)} more` : ''
+  return names.slice(0, MAX_NAMED).join(', ') + more
+}
+
+// Settings belong to patterns, so those of a queue whose name ends in * also apply to others. -> a warning, or ''
+async function patternWarning(name) {
+  if (!name.endsWith('*')) return ''
+  const prefix = name.slice(0, -1)
+  const { functions } = await read('/v1/job-counts', { prefix })
+  const names = functions.map((each) => each.name)
+  return `${name} is a pattern: this applies to every queue whose name begins with “${prefix}”, also to future ones.${
+    names.length ? ` Those with tasks: ${listed(names)}.` : ''}`
+}
+
+// members: the queues that use a shared limit.
+export const pauseQueue = async ({ name, running, waiting }, members = []) => ({
   dialog: {
     title: `Pause ${name}?`,
-    message: `Running tasks (${exact(running)}) can finish. Waiting tasks (${exact(waiting)}) and new ones
-      are not claimed until the queue is resumed.`,
+    message: `${await patternWarning(name) || `Running tasks: ${exact(running)}. Waiting tasks: ${exact(waiting)}.`}
+      ${members.length ? `This holds every queue that uses the limit: ${listed(members)}.` : ''}
+      Running tasks can finish. Waiting and new ones are not claimed until you resume it.`,
     submit: 'Pause',
   },
   commands: () => [line('raftq queues pause', [name])],
@@ -36,15 +54,19 @@ export const pauseQueue = ({ name, running, waiting }) => ({
 })
 
 // Like `raftq queues resume`: `false` would override a later pause of a prefix, so it is stored only to override one.
-export const resumeQueue = (name) => ({
-  commands: () => [line('raftq queues resume', [name])],
-  async run({ write }) {
-    const { settings } = await read('/v1/settings')
-    const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
-    await configure(write, name, { paused: above?.value ? false : undefined })
-    return `${name} resumed`
-  },
-})
+export async function resumeQueue(name) {
+  const message = await patternWarning(name)
+  return {
+    dialog: message && { title: `Resume ${name}?`, message, submit: 'Resume' },
+    commands: () => [line('raftq queues resume', [name])],
+    async run({ write }) {
+      const { settings } = await read('/v1/settings')
+      const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
+      await configure(write, name, { paused: above?.value ? false : undefined })
+      return `${name} resumed`
+    },
+  }
+}
 
 // verb: pause or resume
 export const changeGroup = (verb, queue, group) => ({
@@ -102,7 +124,7 @@ function settingField({ name, title, kind, choices, effect }, text) {
 }
 
 // It changes only the settings that the user has edited, and only if they still have the values that were shown.
-export function editSettings(queue, settings) {
+export async function editSettings(queue, settings) {
   const own = ownSettings(queue, settings)
   // Pausing has its own button, and code sets batch_per_group.
   const shown = settingsFor(queue, own).filter(({ name, kind }) => kind !== 'switch' || name === 'shared')
@@ -114,7 +136,7 @@ export function editSettings(queue, settings) {
       title: `Settings for ${queue}`,
       message: own.shared
         ? 'These limits apply to the sum of all queues that use them.'
-        : 'Empty fields inherit from a matching prefix, or use the default.',
+        : `${await patternWarning(queue)} Empty fields inherit from a matching prefix, or use the default.`,
       fields: shown.map((each) => settingField(each, settingText(each, own))),
       submit: 'Save',
     },
