@@ -67,6 +67,8 @@ class Completion:
             if log or self.result is not UNSET:
                 return Delete(id_, version, result=self.result, log=log)
             return Target(id_, version)
+        if not log and unwritten is UNCHANGED and _is_up_to_date(modification, id_, version):
+            return modification
         try:
             changes = [
                 _update_own_change(change, version, unwritten, log) if change.id == id_ else change
@@ -139,6 +141,18 @@ def _as_modification(operations: Operations) -> Modification:
 
 def _as_delete(delete: Task | Target | Delete) -> Delete:
     return delete if isinstance(delete, Delete) else Delete(delete.id, delete.version)
+
+
+def _is_up_to_date(modification: Modification, id_: str, version: int) -> bool:
+    """Return whether the task's change has this version and a delay already, and no other part needs a check.
+
+    That is usual for a short job, and copying a ``Change`` is slow (``scripts/bench instructions``).
+    """
+    if len(modification.changes) != 1 or modification.deletes or modification.depends:
+        return False
+    (change,) = modification.changes
+    is_timed = isinstance(change, Change) and change.delay_ms is not None
+    return is_timed and change.id == id_ and change.version == version
 
 
 def _update_own_change(change: Change, version: int, unwritten: Contents, log: str) -> Change:

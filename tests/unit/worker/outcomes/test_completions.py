@@ -61,6 +61,27 @@ def test_for_version_adds_only_what_own_change_does_not_set(fields, expected):
     assert operations.changes == [Change(id="own", version=7, log="line", **fields, **expected)]
 
 
+@pytest.mark.parametrize(
+    ("fields", "arguments", "changed"),
+    [
+        ({}, {}, {}),
+        ({"version": 1}, {}, {"version": 7}),
+        ({"delay_ms": None}, {}, {"delay_ms": 0}),
+        ({}, {"log": "line"}, {"log": "line"}),
+        ({}, {"unwritten": Contents("new", None)}, {"value": "new"}),
+    ],
+)
+def test_for_version_copies_only_a_change_that_needs_an_update(fields, arguments, changed):
+    change = replace(Change(id="own", version=7, delay_ms=5), **fields)
+    (committed,) = completion(changes=[change]).for_version(7, "own", **arguments).changes
+    assert (committed, committed is change) == (replace(change, **changed), not changed)
+
+
+def test_for_version_deletes_own_task_beside_a_change_of_another():
+    given = completion(changes=[Change(id="other", version=7, delay_ms=5)])
+    assert given.for_version(7, "own").deletes == [Target("own", 7)]
+
+
 def test_with_versions_updates_only_the_given_tasks():
     assert with_versions(OTHERS, {"own": 7}) == OTHERS
     assert with_versions(Target("own", 1), {"own": 7}).deletes == [Target("own", 7)]
