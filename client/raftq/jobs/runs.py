@@ -219,11 +219,13 @@ class Run:
         ending = None
         if self._is_kept:
             ending = Modification(changes=[self._completion()])
+            if not self._created:  # the worker would copy a bare ``Modification``
+                return Completion(kind="done", modification=ending)
         elif self._result is not UNSET:
             if not self._created:
                 return done_with(self._result)
             ending = Modification(deletes=[self._task.delete(result=self._result)])
-        return self.state().final_commit(ending) if self._created else ending
+        return self.state().final_commit(ending) if self._created else None
 
     def _completion(self) -> Change:
         keep_ms = spec_of(self._function).config.keep_ms
