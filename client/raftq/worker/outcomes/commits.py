@@ -45,6 +45,7 @@ FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims", "emits")
 _FIELDS: Final = [field.name for field in fields(Modification)]
 _OMITTED_RESULT: Final = {"omitted": "the result exceeds the node's limit for a request"}
+_all_fields = attrgetter(*_FIELDS)
 _unmergeable_fields = attrgetter(*[name for name in _FIELDS if name not in _MERGEABLE])
 
 _log = logging.getLogger("raftq.worker")
@@ -136,8 +137,8 @@ class Committer:
             self._timer = None
         if self._is_scheduled or not self._waiting or len(self._in_flight) >= MAX_IN_FLIGHT:
             return
-        left_s = self._sent_s + SPACING_S * len(self._in_flight) - self._clock.monotonic()
-        if self._in_flight and left_s > 0:
+        gap_s = SPACING_S * len(self._in_flight)
+        if gap_s and (left_s := self._sent_s + gap_s - self._clock.monotonic()) > 0:
             self._timer = asyncio.get_running_loop().call_later(max(left_s, 0.001), self._schedule)
         else:
             self._is_scheduled = True
@@ -152,12 +153,13 @@ class Committer:
         parts = [
             commit.operations for commit in batch if isinstance(commit.operations, Modification)
         ]
-        changed = {change.id for part in parts for change in part.changes}
         # A change to a workflow must not overtake an append to its journal, so hold the batch back while such an append
         # is in flight. This happens when an interrupted workflow is released before its last append is stored.
-        if any(changed & appended for appended in self._in_flight):
+        if self._in_flight and _changes_any(parts, self._in_flight):
             return
-        if any(type(commit.operations) is not Target for commit in batch):
+        if len(batch) > MAX_MERGED_COMMITS and any(
+            type(commit.operations) is not Target for commit in batch
+        ):
             batch = batch[:MAX_MERGED_COMMITS]
         del self._waiting[: len(batch)]
         # The appends may come from the application's handler and are not validated yet, so they may lack ``id``.
@@ -178,9 +180,7 @@ class Committer:
         queue is full, those later commits may be the ones that free space in the queue.
         """
         modification = _merge(commits)
-        if any(
-            change.id in appended for appended in self._uploads for change in modification.changes
-        ):
+        if self._uploads and _changes_any([modification], self._uploads):
             # A commit changes a workflow for which a large journal append is still pending. The commit must arrive
             # after that append. Large requests are sent in order, so treat each commit as a large request.
             error: Exception | None = UploadNeeded(len(commits) * MAX_MERGED_BYTES)
@@ -294,7 +294,7 @@ class Committer:
         self, modification: Modification, key: str, mode: UploadMode
     ) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""
-        arguments = {name: getattr(modification, name) for name in _FIELDS}
+        arguments = dict(zip(_FIELDS, _all_fields(modification), strict=True))
         # Make the client raise at once if the cluster's storage is full. Waiting for space would delay other commits.
         token = WAITS_FOR_CAPACITY.set(False)
         mode_token = UPLOAD_MODE.set(mode)
@@ -306,6 +306,12 @@ class Committer:
             WAITS_FOR_CAPACITY.reset(token)
             UPLOAD_MODE.reset(mode_token)
         return None
+
+
+def _changes_any(modifications: Sequence[Modification], appended: Sequence[set[str]]) -> bool:
+    """Return whether the modifications change a task whose id is in one of the sets."""
+    changed = {change.id for each in modifications for change in each.changes}
+    return any(changed & ids for ids in appended)
 
 
 def _is_mergeable(modification: Modification) -> bool:
@@ -344,6 +350,8 @@ def _smaller(modification: Modification) -> Modification | None:
 
 def _merge(commits: Sequence[_Commit]) -> Modification:
     """Return one modification with the operations of all commits."""
+    if len(commits) == 1 and isinstance(commits[0].operations, Modification):
+        return commits[0].operations
     deletes: list[Task | Target | Delete] = []
     modifications: list[Modification] = []
     for commit in commits:
@@ -354,8 +362,6 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
             deletes.append(operations)  # the usual commit: a bare task to delete
     if not modifications:
         return Modification(deletes=deletes)
-    if len(commits) == 1:
-        return modifications[0]
     merged: dict[str, list[Any]] = {
         name: [part for each in modifications for part in getattr(each, name)] for name in _FIELDS
     }
