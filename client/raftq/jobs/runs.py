@@ -29,6 +29,7 @@ from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.codec import InvalidValue
 from raftq.jobs.serialization.json_types import decode_custom
+from raftq.jobs.serialization.records import SCALARS
 from raftq.jobs.topics.messages import completed
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import check_size, encode_json
@@ -156,7 +157,7 @@ class Run:
         Raises:
             Reject: the result is invalid. A retry would repeat the work, and fail in the same way.
         """
-        if result is not None and isinstance(result, _LAZY_TYPES):
+        if type(result) not in SCALARS and isinstance(result, _LAZY_TYPES):
             if isinstance(result, Coroutine):
                 result.close()  # or Python adds a warning
             raise Reject(
