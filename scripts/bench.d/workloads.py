@@ -1,4 +1,4 @@
-"""The clients of ``scripts/bench instructions``. They use only what every release of raftq has.
+"""The clients of ``scripts/bench instructions``. They also run on earlier commits, back to 0.2.0.
 
 usage: workloads.py WORKLOAD ORDERS
 
