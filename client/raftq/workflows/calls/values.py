@@ -17,7 +17,7 @@ from msgspec import UNSET, Raw
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.alignment import parts_in, sets_in, sort_sets
 from raftq.jobs.serialization.arguments import Result
-from raftq.jobs.serialization.records import IMMUTABLE, copy_of
+from raftq.jobs.serialization.records import IMMUTABLE, copy_of, is_transparent
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_json, encode_payload
 from raftq.wire.formats import MalformedError, check_nesting
@@ -62,8 +62,8 @@ def argument_of(value: object) -> Argument | None:
     parts: dict[int, Any] = {}
     copy = copied(value, parts)
     classes = set(map(type, parts.values()))
-    # Copying visits each part. If it meets only lists and dicts, the value needs no further walk.
-    if copy is not value and classes <= {list, dict}:
+    # If copying has visited just the parts that count, and no set, the value needs no further walk.
+    if copy is not value and all(map(is_transparent, classes)):
         return Argument(copy, json, classes)
     classes = classes_in(copy)
     has_sets = any(issubclass(cls, set | frozenset) for cls in classes)
