@@ -38,7 +38,7 @@ class Slots:
         # The slots that wait to start, because ``concurrency`` others are in use, or a lease needs its renewal first.
         self._not_started: deque[_Slot] = deque()
         self.stalled: dict[_Slot, str] = {}  # the slots of stalled runs, with their queues
-        self._change: asyncio.Event | None = None  # exists while somebody waits for a change
+        self._waiters: list[asyncio.Future[None]] = []  # cheaper than an event for each change
         self._shared: SharedState | None = None
 
     def add(self, services: WorkerServices, tasks: list[Task], sent_s: float) -> list[TaskRun]:
@@ -132,15 +132,14 @@ class Slots:
 
     def notify(self) -> None:
         """Wake the callers of ``wait_for_change``, because a run is committing, has finished, or is stuck."""
-        if self._change is not None:
-            self._change.set()
-            self._change = None
+        while self._waiters:
+            if not (waiter := self._waiters.pop(0)).cancelled():
+                waiter.set_result(None)
 
     async def wait_for_change(self) -> None:
         """Wait for the next ``notify``."""
-        if self._change is None:
-            self._change = asyncio.Event()
-        await self._change.wait()
+        self._waiters.append(waiter := asyncio.get_running_loop().create_future())
+        await waiter
 
     def _begin_runs(self) -> None:
         if self._shared is not None:
