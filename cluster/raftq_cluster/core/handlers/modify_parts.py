@@ -18,7 +18,7 @@ time is at least ``BLOCKED_FROM_MS``, which is in the year 9900. Each id in ``af
 from collections.abc import Container, Sequence
 from typing import Final
 
-from raftq.wire.names import done_queue, is_done_queue, is_sqs_queue, work_queue_of
+from raftq.wire.names import done_queue, is_done_queue, is_sqs_queue, role_of, work_queue_of
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import (
@@ -430,7 +430,7 @@ def _event(task: Task, row: TaskRow, operation: op.Modify, now_ms: int) -> Event
     The kind of the event depends on the change:
 
     - A move to another queue is ``FAILED`` if it sets ``err``, ``DONE`` if the holder makes it, and otherwise
-      ``MOVED``.
+      ``MOVED``. A holder's move to a dead-letter queue is ``FAILED`` even without ``err``.
     - A change within a queue is ``RETRIED`` if it raises ``attempt``, ``RELEASED`` if it gives up a lease, and
       otherwise ``CHANGED``.
 
@@ -446,7 +446,7 @@ def _event(task: Task, row: TaskRow, operation: op.Modify, now_ms: int) -> Event
         if row.origin or is_failed_child:
             kind = FAILED
         elif operation.is_from(claimant) and not reason:
-            kind = DONE
+            kind = FAILED if role_of(row.queue) == "dead_letter" else DONE
         else:
             kind = MOVED
     elif row.attempt > task.shared.attempt:
