@@ -46,7 +46,8 @@ def record_event(
 def action_of(task: Task, after: TaskRow) -> str:
     """Return what a change does to a task that has failed or ended, or "". Call this before the task changes."""
     if task.queue.role not in ENDED_ROLES:
-        return "requeued" if after.attempt < task.shared.attempt else ""
+        # A workflow's worker resets the attempts whenever the workflow makes progress.
+        return "requeued" if after.attempt < task.shared.attempt and not task.is_held() else ""
     if after.queue == task.queue.name:
         return ""
     if role_of(after.queue) not in ENDED_ROLES:

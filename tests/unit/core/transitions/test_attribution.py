@@ -137,3 +137,10 @@ def test_requeue_of_a_retrying_task_is_an_action() -> None:
     machine = machine_with(op.Insert("q", "a", attempt=2))
     (event,) = run(machine, sent("ops", op.Change("a", 0, attempt=0))).history
     assert (event.action, event.token) == ("requeued", "ops")
+
+
+def test_worker_that_resets_its_attempts_has_requeued_nothing() -> None:
+    machine = machine_with(op.Insert("q", "a", attempt=2))
+    run(machine, CLAIM)
+    events = run(machine, sent("worker", op.Change("a", 1, attempt=0))).history
+    assert [event.action for event in events if event.action] == []
