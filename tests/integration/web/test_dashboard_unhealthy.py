@@ -124,13 +124,9 @@ def test_dead_letters_have_one_count_everywhere(sick: Sick) -> None:
     assert f"Dead-lettered {total} " in sick.visit("index.html")
     assert f"{total} tasks dead-lettered" in sick.visit("failed.html")
     assert sick.page.locator("rq-sidebar .failed .count").inner_text() == str(total)
-    rows = [
-        (row.split(" /sick/")[1].split()[0], row.removesuffix(" Requeue").split()[-1])
-        for row in sick.rows("failed.html")
-    ]
-    assert rows == [
-        (each["origin"].removeprefix("/sick/"), str(each["tasks"])) for each in failures + retrying
-    ]
+    for row, failure in zip(sick.rows("failed.html"), failures + retrying, strict=True):
+        assert f" {failure['origin'] or failure['queue']} " in row
+        assert row.removesuffix(" Requeue").endswith(f" {failure['tasks']}")
 
 
 def test_subscribers_have_the_health_of_topics(sick: Sick) -> None:
@@ -151,7 +147,8 @@ def test_tasks_have_the_state_of_get(sick: Sick) -> None:
     assert attempt in sick.page.locator("rq-workflow-timeline").inner_text()
     for id_ in vars(sick.ids).values():
         sick.visit(url("task", id=id_))
-        assert sick.page.locator(".summary").inner_text().startswith(sick.listed("get", id_)["state"])
+        (task,) = sick.listed("get", id_)
+        assert sick.page.locator(".summary").inner_text().startswith(task["state"])
 
 
 def test_ended_jobs_are_those_of_history_and_trace(sick: Sick) -> None:
