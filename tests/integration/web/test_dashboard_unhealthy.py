@@ -98,7 +98,9 @@ def test_no_page_shows_a_raw_value_or_is_wider_than_a_phone(sick: Sick) -> None:
 
 
 def test_overview_has_the_problems_of_check(sick: Sick) -> None:
-    problems = re.findall(r"^WARNING: (.*?)(?: \(\d+ tasks?\))?, for ", sick.command("check"), re.M)
+    problems = re.findall(
+        r"^WARNING: (.*?)(?: \(\d+ tasks?\))?, for ", sick.command("check"), re.MULTILINE
+    )
     navigate(sick.page, "index.html")
     sick.page.get_by_role("button", name=re.compile(r"Show \d+ more")).click()
     shown = sick.page.locator(".problems li > p:first-of-type b").all_inner_texts()
