@@ -75,7 +75,9 @@ class LogClock:
         self._last_monotonic_ns = now_ns
         limit_ns = elapsed_ns // SLEW_DIVISOR
         error_ns = self._wall() - self._log_ns - elapsed_ns
-        self._log_ns += elapsed_ns + max(-limit_ns, min(limit_ns, error_ns))
+        if abs(error_ns) > limit_ns:
+            error_ns = limit_ns if error_ns > 0 else -limit_ns
+        self._log_ns += elapsed_ns + error_ns
 
     def advance_to(self, log_ms: int) -> int:
         """Move the log time forward to at least ``log_ms``, and return it in milliseconds.

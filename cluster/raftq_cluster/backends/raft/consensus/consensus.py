@@ -129,7 +129,7 @@ class Consensus:
     @property
     def leader(self) -> str:
         """The id of the current leader; "" if none is known or it has been silent for an election timeout."""
-        if self.is_leader:
+        if self.raft.is_leader:
             return self.me
         return self.raft.leader if self.is_leader_alive() else ""
 
@@ -161,7 +161,7 @@ class Consensus:
         On a follower, the leader must have been heard within an election timeout. On the leader, a majority of the
         voters must have replied within that time.
         """
-        if self.is_leader:
+        if self.raft.is_leader:
             live = sum(peer == self.me or self.is_recently_active(peer) for peer in self.voters)
             return live >= majority_of(len(self.voters))
         silent_s = self._monotonic() - self._leader_seen_s
@@ -216,8 +216,9 @@ class Consensus:
         raft = self.raft
         # The commit index is capped at what is on disk, so raise it again in case a sync has finished.
         raft.raise_commit(self._verified_commit)
-        self.offers.take(self._following_term, self._verified)
-        if self.leading_term and raft.is_leader and raft.commit_index < self._log.durable_index:
+        if not raft.is_leader:
+            self.offers.take(self._following_term, self._verified)
+        elif self.leading_term and raft.commit_index < self._log.memory.last_index:
             self._advance_commit()
         if raft.due_in_s() <= 0:
             raft.tick()
@@ -229,14 +230,18 @@ class Consensus:
         Do nothing if that entry is from an earlier term (Raft paper, 5.4.2).
         """
         raft = self.raft
+        index = self._log.durable_index if self.is_alone else self._majority_index()
+        if index > raft.commit_index and self._log.memory.term_at(index) == raft.term:
+            raft.raise_commit(index)
+
+    def _majority_index(self) -> int:
+        """Return the highest index that a majority of the voters has on disk."""
         log = self._log
         match_indexes = [
             log.durable_index if peer == self.me else self.match_index(peer) for peer in self.voters
         ]
         match_indexes.sort(reverse=True)
-        index = match_indexes[len(match_indexes) // 2]  # the highest index that a majority has
-        if index > raft.commit_index and log.memory.term_at(index) == raft.term:
-            raft.raise_commit(index)
+        return match_indexes[len(match_indexes) // 2]
 
     def finish_election(self) -> None:
         """Become the leader if this node has won an election and was waiting for its vote to reach the disk."""
@@ -245,7 +250,7 @@ class Consensus:
 
     def update_leadership(self) -> None:
         """Set up or discard the leader's replication and read state, if this node has gained or lost the leadership."""
-        term = self.raft.term if self.is_leader else 0
+        term = self.raft.term if self.raft.is_leader else 0
         if term == self.leading_term:
             return
         self.leading_term = term
@@ -276,7 +281,7 @@ class Consensus:
         A leader sends log entries. A follower sends its acknowledgement and any ReadIndex request. Pending votes are
         sent too.
         """
-        if self.is_leader:
+        if self.raft.is_leader:
             self._send_as_leader()
         else:
             self._send_ack()
@@ -288,12 +293,14 @@ class Consensus:
     def _send_as_leader(self) -> None:
         raft = self.raft
         reads = self.reads
+        has_reads = reads.is_waiting
         # Confirm no reads until this leader's initial no-op is committed. Before that, its commit index may be out of
         # date (Raft thesis 6.4).
-        if reads.is_waiting and raft.commit_index >= raft.noop_index:
+        if has_reads and raft.commit_index >= raft.noop_index:
             reads.begin_round(self.offers.read_index)
-        for peer in self._due_offers():
-            self.replication.send_offer(peer, self.offers.make())
+        if not self.is_alone:
+            for peer in self._due_offers():
+                self.replication.send_offer(peer, self.offers.make())
         self.replication.push(
             raft.term,
             raft.commit_index,
@@ -302,7 +309,8 @@ class Consensus:
             is_heartbeat=self._is_heartbeat_due,
         )
         self._is_heartbeat_due = False
-        self.confirm_reads()
+        if has_reads:
+            self.confirm_reads()
 
     def _due_offers(self) -> list[str]:
         """Return the followers whose clients wait, and that could commit more if they were offered the durable log."""
@@ -313,8 +321,6 @@ class Consensus:
 
     def confirm_reads(self) -> None:
         """Confirm each waiting read if a majority of the voters has acknowledged its ReadIndex round."""
-        if not self.reads.is_waiting:
-            return
         rounds = [
             self.reads.round if peer == self.me else self._read_round_of(peer)
             for peer in self.voters

@@ -25,7 +25,7 @@ from raftq_cluster.backends.raft.consensus.consensus import Consensus
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
 from raftq_cluster.backends.raft.consensus.log_matching import LostCommitsError
-from raftq_cluster.backends.raft.consensus.replication import SnapshotTransfer
+from raftq_cluster.backends.raft.consensus.replication import NEVER_S, SnapshotTransfer
 from raftq_cluster.backends.raft.engine import pacing
 from raftq_cluster.backends.raft.engine.api import (
     ConfigChangeRefusedError,
@@ -169,7 +169,7 @@ class Engine:
         """Whether a leader is known and this node has applied an entry of the leader's term."""
         if self._stop_reason:
             return False
-        if self.consensus.is_leader:
+        if self.raft.is_leader:
             # A leader's term begins with the no-op entry at ``noop_index``.
             return self.raft.last_applied >= self.raft.noop_index
         return bool(self.consensus.leader) and self._applied_term == self.consensus.term
@@ -191,7 +191,7 @@ class Engine:
         Uncommitted entries also count as left to apply, because they may assign a task to a client that waits at this
         node.
         """
-        if not (self.is_serving and self._forwarding.is_idle):
+        if not (self._forwarding.is_idle and self.is_serving):
             return False
         return self.raft.last_applied == self._config_log.memory.last_index
 
@@ -264,7 +264,7 @@ class Engine:
     @property
     def is_established_leader(self) -> bool:
         """Whether this node is the leader and has committed an entry of its term, so it may change the membership."""
-        return self.consensus.is_leader and self.raft.commit_index >= self.raft.noop_index
+        return self.raft.is_leader and self.raft.commit_index >= self.raft.noop_index
 
     @property
     def log_format(self) -> int:
@@ -478,9 +478,8 @@ class Engine:
         before = self.raft.commit_index
         self.consensus.tick()
         if self.raft.commit_index > before and self.consensus.leading_term:
-            self._pipeline.note_committed(
-                has_more=bool(self._in_flight() or self._forwarding.queue)
-            )
+            has_more = self._in_flight() > 0 or self._forwarding.queue.operations > 0
+            self._pipeline.note_committed(has_more=has_more)
 
     def _in_flight(self) -> int:
         return self._config_log.memory.last_index - self.raft.commit_index
@@ -491,7 +490,7 @@ class Engine:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
         self.consensus.reads.release(self.raft.last_applied)
-        if not self._forwarding.is_idle:
+        if self._forwarding.is_expiry_due():
             self._forwarding.expire(self.allowance_s, self._outage)
         self._check_drained()
         self._set_timer()
@@ -507,8 +506,8 @@ class Engine:
         delay_s = max(pacing.STEP_S, self.raft.due_in_s())
         if delay_s > RETRY_S and (self.transfer.transferee or self._forwarding.has_requests()):
             delay_s = RETRY_S
-        notice_in_s = self.consensus.replication.notice_due_s - self._monotonic()
-        delay_s = min(delay_s, max(notice_in_s, 0.001))
+        if (notice_due_s := self.consensus.replication.notice_due_s) != NEVER_S:
+            delay_s = min(delay_s, max(notice_due_s - self._monotonic(), 0.001))
         if self.raft.last_applied < self.raft.commit_index:
             delay_s = min(delay_s, pacing.APPLY_EVERY_S)
         self._round_timer.set(delay_s)
@@ -553,8 +552,11 @@ class Engine:
         encode_entry = self._formats[self._config_log.log_format].encode_entry
         self._group_commit.note_appended(len(proposals))
         with_claims = proposals + self.claims.take_claims_for(proposals)
-        entry = encode_entry(now_ms, seed, [proposal.data for proposal in with_claims])
-        command = proposals_command([proposal.origin for proposal in with_claims], entry)
+        origins, segments = [], []
+        for proposal in with_claims:
+            origins.append(proposal.origin)
+            segments.append(proposal.data)
+        command = proposals_command(origins, encode_entry(now_ms, seed, segments))
         was_stalled = self._pipeline.begin_entry(self._in_flight())
         try:
             if was_frozen or was_stalled:
@@ -568,8 +570,9 @@ class Engine:
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))
             # If a follower's clients wait for this entry, tell that follower as soon as the entry is committed.
-            for node in {proposal.forwarded_by for proposal in with_claims}:
-                self.consensus.replication.await_commit(node, index)
+            for proposal in with_claims:
+                if proposal.forwarded_by:
+                    self.consensus.replication.await_commit(proposal.forwarded_by, index)
 
     def _can_apply(self) -> bool:
         """Return whether the next entry can be applied now: the entry is in memory, and applying is not paused.

@@ -138,9 +138,8 @@ class ProposalForwarding:
 
     def send_round(self) -> None:
         """On a follower, forward unsent proposals to the leader. After a reconnect, also resend those in flight."""
-        if self._local_proposals.is_empty:
+        if self._reconnected and self._local_proposals.is_empty:
             self._reconnected.clear()  # no proposal was in flight, so none was lost
-            return
         if self._leading_term or not (self._local_proposals.is_waiting or self._reconnected):
             return
         consensus = self._consensus
@@ -194,17 +193,19 @@ class ProposalForwarding:
         self._reconnected.add(peer)
         self.claims.note_messages_lost()
 
+    def is_expiry_due(self) -> bool:
+        """Return whether it is time to call ``expire``."""
+        is_due = self._monotonic() - self._last_expiry_check_s >= EXPIRE_EVERY_S
+        return is_due and not self._local_proposals.is_empty
+
     def expire(self, allowance_s: int, outage: str) -> None:
         """Fail the proposals that have waited for ``WAIT_S`` plus ``allowance_s``, or all of them during an outage.
 
         Unsent proposals fail with ``unavailable``, and sent proposals with ``outcome_unknown``. While the leader is
         alive, an outage does not fail sent proposals above ``LARGE_BYTES``.
         """
-        now_s = self._monotonic()
+        self._last_expiry_check_s = now_s = self._monotonic()
         local = self._local_proposals
-        if now_s - self._last_expiry_check_s < EXPIRE_EVERY_S:
-            return
-        self._last_expiry_check_s = now_s
         index = self._applier.index
         if outage:
             max_bytes = LARGE_BYTES if self._consensus.is_leader_alive() else MAX_PENDING_BYTES

@@ -122,6 +122,8 @@ class ProposalQueue:
 
     def take_entry(self) -> list[Proposal]:
         """Remove and return the proposals for the next entry: as many as fit, but at least one."""
+        if not self.is_entry_full():
+            return self.take_all()
         proposals = self._proposals
         taken: list[Proposal] = []
         operations = size = 0
@@ -157,7 +159,7 @@ class LocalProposals:
         self._waiting: deque[Proposal] = deque()
         # The proposals that were sent to a leader, by their serial number.
         self._sent: dict[int, Proposal] = {}
-        self._bytes = 0  # the size of the waiting and the sent proposals together
+        self.size_bytes = 0  # the size of the waiting and the sent proposals together
 
     @property
     def is_empty(self) -> bool:
@@ -170,19 +172,15 @@ class LocalProposals:
         return bool(self._waiting)
 
     @property
-    def size_bytes(self) -> int:
-        return self._bytes
-
-    @property
     def is_full(self) -> bool:
-        return self._bytes >= MAX_PENDING_BYTES
+        return self.size_bytes >= MAX_PENDING_BYTES
 
     def add(self, proposal: Proposal, now_s: float) -> None:
         """Give a new proposal its id (``origin``), and queue it for sending to the leader."""
         self._last_number += 1
         proposal.origin = (self.process, self._last_number)
         proposal.submitted_s = now_s
-        self._bytes += len(proposal.data)
+        self.size_bytes += len(proposal.data)
         self._waiting.append(proposal)
 
     def take_for_sending(self, term: int, max_bytes: int) -> list[Proposal]:
@@ -217,7 +215,7 @@ class LocalProposals:
         """Remove and return a sent proposal whose entry is being applied; None if it has already completed."""
         proposal = self._sent.pop(number, None)
         if proposal is not None:
-            self._bytes -= len(proposal.data)
+            self.size_bytes -= len(proposal.data)
         return proposal
 
     def requeue_before_term(self, before_term: int) -> None:
@@ -267,7 +265,7 @@ class LocalProposals:
         removed_numbers = {proposal.number for proposal in proposals}
         for proposal in proposals:
             self._sent.pop(proposal.number, None)
-            self._bytes -= len(proposal.data)
+            self.size_bytes -= len(proposal.data)
         self._waiting = deque(
             proposal for proposal in self._waiting if proposal.number not in removed_numbers
         )
