@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final, NamedTuple
 
+import msgspec
+
 VERSION: Final = 1
 
 # The kinds of records; see ``Record``.
@@ -43,7 +45,7 @@ MAX_ENTRY_BYTES: Final = 64 << 20
 _MARK_START: Final = Struct("<3sBI").pack(MAGIC, MARK, MARK_BODY_BYTES)
 
 
-class Position(NamedTuple):
+class Position(msgspec.Struct, frozen=True, order=True, gc=False):
     """A position in the log: the byte ``offset`` of segment ``segment``. Positions can be compared."""
 
     segment: int

@@ -183,11 +183,10 @@ class SegmentWriter:
     def dirty(self) -> bool:
         """Whether any record, or a change of the oldest needed segment (``floor``), is not synced yet."""
         has_unsynced_floor = self._written_floor != self.durable_floor
-        return (
-            (self._number, self._end) != self.synced
-            or has_unsynced_floor
-            or self._can_write_floor()
+        has_unsynced_records = (
+            self._end != self.synced.offset or self._number != self.synced.segment
         )
+        return has_unsynced_records or has_unsynced_floor or self._can_write_floor()
 
     def _can_write_floor(self) -> bool:
         """Return whether ``floor`` has changed, and the MARK record that stores it fits into this segment.
@@ -310,11 +309,8 @@ class SegmentWriter:
         self.synced = self._syncing_end
         self.durable_floor = self._syncing_floor
         # Close only the segments that were full when this sync began. Later ones need another sync.
-        oldest_open_number = self._number - len(self._full_segments)
-        synced_count = self.synced.segment - oldest_open_number
-        for file in self._full_segments[:synced_count]:
-            file.close()
-        del self._full_segments[:synced_count]
+        while len(self._full_segments) > self._number - self.synced.segment:
+            self._full_segments.pop(0).close()
 
     def fail(self, error: StorageFailedError) -> None:
         """Record that a sync has failed. Every later write raises ``error``."""

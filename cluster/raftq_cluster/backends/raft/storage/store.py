@@ -150,7 +150,8 @@ class Store:
     @property
     def dirty(self) -> bool:
         """Whether any change has not been synced yet."""
-        return self.last_number > self.durable_number or self.wal.dirty
+        durable = self.durable_number
+        return self.wal.last_number > durable or self.hard_state.number > durable or self.wal.dirty
 
     def note_committed(self, index: int) -> None:
         """Advance the log's commit index to ``index``, provided that the current term is already on disk.

@@ -169,8 +169,9 @@ class WriteAheadLog:
         self._unsynced_numbers.append(number)
         index = self._contents.append(term, data)
         if len(data) >= self._paging.min_entry_bytes:
-            segment, end = self._writer.end
-            self._add_resident(Paged(index, segment, end - len(data) - RECORD_HEADER_BYTES, data))
+            end = self._writer.end
+            offset = end.offset - len(data) - RECORD_HEADER_BYTES
+            self._add_resident(Paged(index, end.segment, offset, data))
         return index
 
     def truncate_from(self, index: int) -> None:
