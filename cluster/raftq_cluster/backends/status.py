@@ -6,13 +6,14 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.handlers.guards.growth import TASK_BYTES
+from raftq_cluster.core.structs import Frozen
 
 # Bookkeeping data, such as queue objects and indexes, counts against the memory limit only beyond this size. Otherwise
 # the first few queues could use up a small limit.
 UNCOUNTED_BYTES: Final = 64 << 10
 
 
-class NodeLimit(NamedTuple):
+class NodeLimit(Frozen, frozen=True, order=True):
     """A limit on what the cluster can store, and the node from which it comes."""
 
     size_bytes: int
@@ -22,7 +23,7 @@ class NodeLimit(NamedTuple):
 NO_LIMIT: Final = NodeLimit(sys.maxsize, "")
 
 
-class Load(NamedTuple):
+class Load(Frozen, frozen=True):
     """The store's usage of memory and disk. These figures are very cheap to read."""
 
     tasks: int
@@ -57,8 +58,10 @@ class Load(NamedTuple):
     @property
     def memory_bytes(self) -> int:
         """The memory that the tasks take, which ``max_stored_bytes`` limits."""
-        overhead_bytes = max(0, self.overhead_bytes - UNCOUNTED_BYTES)
-        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES + overhead_bytes
+        size_bytes = self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES
+        if self.overhead_bytes > UNCOUNTED_BYTES:
+            size_bytes += self.overhead_bytes - UNCOUNTED_BYTES
+        return size_bytes
 
 
 class WorkerStatus(NamedTuple):

@@ -44,7 +44,7 @@ async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) ->
     """Report what is nearly full. Only the queues and namespaces that the client may read are named."""
     problems = [*_key_problems(status), *await _settings_problems(service, status)]
     capacity = status.capacity
-    max_memory, node = capacity.max_memory
+    max_memory, node = capacity.max_memory.size_bytes, capacity.max_memory.node
     for limit in (
         _Limit("memory", "--max-stored-bytes", capacity.memory_bytes, max_memory, node),
         _Limit("database", "--max-database-bytes", capacity.database_bytes, capacity.max_database_bytes, status.node),

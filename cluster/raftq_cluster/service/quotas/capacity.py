@@ -42,14 +42,14 @@ class CapacityGuard:
     def lacks(self, load: Load, limits: Limits) -> str:
         """Return which resource has run out (see ``Capacity.lacks``), or "" if there is room for new tasks."""
         # Use the lowest memory limit of all replicas, because each holds all tasks, and cannot refuse a committed task.
-        max_bytes = min(limits.max_stored_bytes, load.max_memory.size_bytes)
-        if load.memory_bytes >= max_bytes:
+        memory_bytes = load.memory_bytes
+        if memory_bytes >= limits.max_stored_bytes or memory_bytes >= load.max_memory.size_bytes:
             return "memory"
         # Apply this node's own limit on the memory for idempotency keys. The state machine has a limit too, but that
         # limit is the same on all nodes, and so can be too high for a node with little memory.
         if load.key_bytes >= self._storage.max_key_bytes:
             return "keys"
-        if load.logical_bytes >= limits.database_limit_bytes:
+        if limits.max_database_bytes and load.logical_bytes >= limits.max_database_bytes:
             return "database"
         return "disk" if load.disk_room.size_bytes < 0 else ""
 
@@ -64,7 +64,7 @@ class CapacityGuard:
             return full._replace(detail=detail)
         if lacks == "database":
             return store_full("max_database_bytes", limits.database_limit_bytes)
-        max_bytes, node = load.max_memory
+        max_bytes, node = load.max_memory.size_bytes, load.max_memory.node
         if lacks == "memory" and max_bytes < limits.max_stored_bytes:
             return store_full("max_stored_bytes", max_bytes, f" on {node}")
         advice = ", and idempotency keys have reached it" if lacks == "keys" else ""

@@ -24,7 +24,7 @@ from raftq_cluster.backends.raft.messages import AppendEntries, SnapshotChunk
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.sinks import submitted
-from raftq_cluster.backends.status import WorkerStatus
+from raftq_cluster.backends.status import NodeLimit, WorkerStatus
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
@@ -576,7 +576,7 @@ async def test_load_has_the_limits_of_the_replicas_that_a_write_needs(three):
     load, statuses = three.backends[leader].load, three.running(leader).statuses
     three.running(small).capacity._max_memory_bytes = 5_000
     three.disks[small].room_bytes = 1_000
-    await until(lambda: load().max_memory == (5_000, small))
+    await until(lambda: load().max_memory == NodeLimit(5_000, small))
     assert not statuses.has_disk_space(small)
     assert load().disk_room.size_bytes > 0
     await three.end(other)

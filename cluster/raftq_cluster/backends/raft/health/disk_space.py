@@ -15,7 +15,7 @@ snapshot. When the backlog has shrunk, it catches up from a snapshot (``Compacto
 """
 
 import sys
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine.engine import Engine
@@ -23,6 +23,7 @@ from raftq_cluster.backends.raft.health.member_status import MemberStatuses, Pee
 from raftq_cluster.backends.raft.snapshots.compaction import DRAIN_BYTES
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 from raftq_cluster.backends.status import NodeLimit
+from raftq_cluster.core.structs import Frozen
 
 # Disk bytes used per byte of log: the log byte itself, and its copy in a value file or in the next snapshot.
 GROWTH: Final = 2
@@ -34,7 +35,7 @@ MIN_INSERT_BYTES: Final = 40
 MIN_RESERVE_SEGMENTS: Final = 3
 
 
-class _Reading(NamedTuple):
+class _Reading(Frozen, frozen=True):
     """A measurement of a member's disk space for new tasks.
 
     The measurement accounts for this node's log up to ``log_bytes``, a past value of ``log.appended_bytes``. The space
@@ -127,8 +128,10 @@ class DiskSpace:
 
         This node knows only its own pending proposals. It assumes that every other member has the same amount pending.
         """
-        in_flight_bytes = self._growth * self._engine.pending_bytes * len(self._engine.members)
-        return NodeLimit(self._room_of(self._quorum) - in_flight_bytes, self._quorum.node)
+        room_bytes = self._room_of(self._quorum)
+        if pending_bytes := self._engine.pending_bytes:
+            room_bytes -= self._growth * pending_bytes * len(self._engine.members)
+        return NodeLimit(room_bytes, self._quorum.node)
 
     def may_append(self, size_bytes: int) -> bool:
         """Return whether this follower should accept ``size_bytes`` of new log entries, given its disk space.

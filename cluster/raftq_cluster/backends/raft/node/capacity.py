@@ -57,8 +57,12 @@ class Capacity:
     def load(self) -> Load:
         """Return how much memory and disk the state takes, and how much disk is left."""
         machine = self._applier.machine
+        tasks, value_bytes, keys, key_bytes = machine.usage()
         return Load(
-            *machine.usage(),
+            tasks,
+            value_bytes,
+            keys,
+            key_bytes,
             disk_free_bytes=self.disk_left_bytes,
             stored_bytes=machine.stored_bytes,
             value_file_bytes=self._files.store.inventory.total_bytes,
