@@ -10,7 +10,6 @@ import logging
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
-from http import HTTPStatus
 from typing import Final, NamedTuple, cast
 
 from aiohttp import HttpVersion11, web
@@ -162,7 +161,7 @@ class Application:
         connection.request_ended()
         # Close the connection if this node is stopping, or if it answers with a server error during an outage. Behind a
         # load balancer, the client can reach another node only with a new connection.
-        is_failed = response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        is_failed = response.status >= 500
         if context.limits.is_draining or (is_failed and context.service.status().outage):
             response.force_close()
         context.metrics.request(endpoint.label, response.status, time.perf_counter() - started_s)
@@ -301,9 +300,12 @@ async def _run_together(
     operations = verb.build(service, document)
     if size_bytes > MAX_BATCHED_BODY_BYTES:
         return await service.run(operations)
-    futures = [context.operations.add(service, operation) for operation in operations]
-    results = [await future for future in futures]
-    return max([index for index, _ in results]), [outcome for _, outcome in results]
+    last_index, outcomes = 0, []
+    for future in [context.operations.add(service, operation) for operation in operations]:
+        index, outcome = await future
+        last_index = max(last_index, index)
+        outcomes.append(outcome)
+    return last_index, outcomes
 
 
 async def _wait_for_capacity(context: Context, tenant: str) -> None:

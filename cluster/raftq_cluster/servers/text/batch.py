@@ -10,6 +10,8 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
+from msgspec import Struct
+
 from raftq.wire.documents import Reply
 from raftq.wire.queues import QueuesReply, QueuesRequest
 from raftq.wire.sizes import LARGE_BYTES
@@ -66,7 +68,7 @@ The tuple is ``(render, request id, extra data)``, and the reply is ``render(rid
 """
 
 
-class Wait(NamedTuple):
+class Wait(Struct, frozen=True):
     """A claim that waits for a task, up to ``wait_ms``."""
 
     claim: Claim
@@ -174,14 +176,13 @@ class Batch:
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:
         """Yield the replies to this batch's operations, in their order, a few at a time."""
-        for start in range(0, len(outcomes), REPLIES_PER_CHUNK):
-            chunk = slice(start, start + REPLIES_PER_CHUNK)
-            yield [
-                render(rid, extra, index, outcome)
-                for (render, rid, extra), outcome in zip(
-                    self.reply_specs[chunk], outcomes[chunk], strict=True
-                )
-            ]
+        chunk: list[bytes] = []
+        for position, (render, rid, extra) in enumerate(self.reply_specs):
+            if len(chunk) == REPLIES_PER_CHUNK:
+                yield chunk
+                chunk = []
+            chunk.append(render(rid, extra, index, outcomes[position]))
+        yield chunk
 
 
 # A handler adds one request to a batch. It is called as ``handler(batch, rid, name, rest)``. The last three arguments

@@ -158,7 +158,8 @@ class Reservation:
 
     def release(self) -> None:
         """Release the whole amount. Idempotent."""
-        self.set(0)
+        if self.amount:
+            self.set(0)
 
 
 class Quotas:
