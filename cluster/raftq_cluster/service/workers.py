@@ -115,15 +115,16 @@ class Workers:
         if worker is None or worker.ended_ms:
             worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
-        waits = [wait]
+        waits, names = [wait], len(queues)
         for old in worker.waits:
             if old.queues == queues and old.is_busy == is_busy:
                 wait.follows_unfilled = old.has_waited or old.is_short
             elif len(waits) < MAX_CLAIMS:
                 waits.append(old)
+                names += len(old.queues)
         worker.waits = waits
-        names = max(_NAMES_PER_WORKER, sum([len(known.queues) for known in worker.waits]))
-        for evicted in self._known.put((tenant, name), worker, names).values():
+        weight = max(_NAMES_PER_WORKER, names)
+        for evicted in self._known.put((tenant, name), worker, weight).values():
             if any(old.closed_ms is None for old in evicted.waits):
                 self._incomplete_until_ms = self._now_ms() + WARNING_MS
         return wait
