@@ -44,32 +44,31 @@ def extend_hash(
     """
     touched, state.touched = state.touched, []
     keys = state.keys
-    parts = [
-        _pack_counters(
-            state.applied_hash,
-            state.index,
-            state.now_ms & _MASK,
-            checksum & _MASK,
-            state.prng.state & _MASK,
-            state.seq,
-            len(state.tasks),
-            state.value_bytes,
-            len(keys),
-            keys.size_bytes,
-            len(state.queues),
-            len(touched),
-            len(outcomes),
-        ),
-        pack(f"<{len(touched)}Q", *touched),
-    ]
+    data = _pack_counters(
+        state.applied_hash,
+        state.index,
+        state.now_ms & _MASK,
+        checksum & _MASK,
+        state.prng.state & _MASK,
+        state.seq,
+        len(state.tasks),
+        state.value_bytes,
+        len(keys),
+        keys.size_bytes,
+        len(state.queues),
+        len(touched),
+        len(outcomes),
+    )
+    if touched:
+        data += pack(f"<{len(touched)}Q", *touched)
+    hash_ = blake2b(data, digest_size=_BYTES)
     # For each list in ``outcomes``, hash its length and each outcome's class (as one byte). So the hashes differ if one
     # node has refused an operation that succeeded on another.
-    parts += [
-        b"%d:%b" % (len(segment), bytes(map(_class_number, map(type, segment))))
-        for segment in outcomes
-    ]
-    parts.append("".join([f"{queue}={ready[queue]};" for queue in sorted(ready)]).encode())
-    return int.from_bytes(blake2b(b"".join(parts), digest_size=_BYTES).digest(), "little")
+    for segment in outcomes:
+        hash_.update(b"%d:%b" % (len(segment), bytes(map(_class_number, map(type, segment)))))
+    for queue in sorted(ready):
+        hash_.update(f"{queue}={ready[queue]};".encode())
+    return int.from_bytes(hash_.digest(), "little")
 
 
 def extend_hash_without_effects(previous: int, index: int, checksum: int) -> int:

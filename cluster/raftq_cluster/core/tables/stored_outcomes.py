@@ -71,15 +71,14 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
     if kind == REFUSED:
         return _pack_refusal(outcome)
     fields = [(outcome.row,)] if kind == SETTLED else list(astuple(outcome))
-    # Drop trailing empty fields, since most modifications have no docs.
-    while kind == MODIFIED and fields and not fields[-1]:
-        fields.pop()
-    size_bytes = 0
+    size_bytes = used = 0
     for position, rows in enumerate(fields):
         if rows:
             fields[position], more_bytes = _pack(rows)
             size_bytes += more_bytes
-    return kind, tuple(fields), size_bytes
+            used = position + 1
+    # Drop trailing empty fields, since most modifications have no docs.
+    return kind, tuple(fields[:used] if kind == MODIFIED else fields), size_bytes
 
 
 def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
