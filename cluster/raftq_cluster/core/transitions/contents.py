@@ -4,6 +4,7 @@ from typing import Any
 
 from raftq_cluster.core.field_types import (
     LEADS,
+    has_stored_side_value,
     leads_of,
     optional_bytes,
     side_values_of,
@@ -97,9 +98,10 @@ def _count_sizes(state: State, task: Task, sign: int) -> None:
     size_bytes = len(value) + len(shared.err)
     if shared.optional and (more_bytes := optional_bytes(shared.optional)):
         size_bytes += more_bytes
-        for _, side_value in side_values_of(shared.optional):
-            if not isinstance(side_value, bytes):
-                count_stored(state, task.queue, len(side_value), sign)
+        if has_stored_side_value(shared.optional):
+            for _, side_value in side_values_of(shared.optional):
+                if not isinstance(side_value, bytes):
+                    count_stored(state, task.queue, len(side_value), sign)
     count_bytes(state, task, sign * size_bytes)
     overhead_bytes = 0 if task.work is NO_WORK else WORK_BYTES
     if shared is not PLAIN[shared.kind][shared.encoding]:
