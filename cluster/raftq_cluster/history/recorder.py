@@ -9,7 +9,7 @@ full, each prefix can add only a few of them between two writes. Its other large
 
 from collections import Counter, deque
 from collections.abc import Awaitable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq.wire.names import prefix_of
 from raftq.wire.sizes import LARGE_BYTES
@@ -17,6 +17,7 @@ from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import job_header_of, optional_bytes, with_fields
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.structs import Frozen
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.rows import Row, last_position, rows_of
@@ -34,7 +35,7 @@ _EVENT_BYTES: Final = 700  # the memory of an event without its values
 _SMALL_BYTES: Final = 4_096
 
 
-class Entry(NamedTuple):
+class Entry(Frozen, frozen=True):
     """The events of the log entry ``log_index``. ``span`` includes the entries without events before it.
 
     If some of their values are on disk, ``loading`` gives the events with all values in memory.

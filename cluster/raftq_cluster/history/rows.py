@@ -21,7 +21,14 @@ from raftq.wire.job_header import ARGUMENT_FIELDS, argument_jobs, only_fields, r
 from raftq.wire.journal.entries import SignalWait, TimelineMap
 from raftq.wire.names import ENDED_LEASE_MS, is_done_queue, role_of
 from raftq_cluster.core import events as kinds
-from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, job_header_of
+from raftq_cluster.core.field_types import (
+    WORKFLOW,
+    OptionalFields,
+    has_feature_state,
+    headers_of,
+    job_header_of,
+    key_of,
+)
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import UnloadedValueError, loaded
@@ -143,25 +150,12 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         if error:
             error = without_nul(truncated(error, MAX_FIELD_BYTES))
         key, value, result, details, is_workflow = contents
+        ended, expires = now_ms, now_ms + event.retention_ms
+        group = task.group and without_nul(task.group)
         row = Row(
-            position=position,
-            ended=now_ms,
-            expires=now_ms + event.retention_ms,
-            queue=task.queue,
-            id=task.id,
-            created=task.created,
-            outcome=outcome,
-            claims=task.claims,
-            started=event.started,
-            worker=worker,
-            error=error,
-            key=key,
-            value=value,
-            result=result,
-            details=details,
-            task_group=without_nul(task.group),
-            is_workflow=is_workflow,
-        )
+            position, ended, expires, task.queue, task.id, task.created, outcome, task.claims, event.started,
+            worker, error, key, value, result, details, group, is_workflow,
+        )  # fmt: skip
         rows.append(row)
     return rows
 
@@ -192,10 +186,10 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
     task = event.after or event.before
     details = Details(token=event.token, priority=task.priority, log=_log_of(event))
     value = _value_of(task, details)
-    key = ""
-    if task.optional:
+    if headers := headers_of(task.optional):
+        details.headers = _headers(headers, details)
+    if has_feature_state(task.optional):
         fields = OptionalFields(*task.optional)
-        key, details.headers = fields.key, _headers(fields.headers, details)
         details.parent = fields.parent
         details.cost = amounts_of(fields.cost)
         if fields.schedule:
@@ -226,14 +220,14 @@ def _record(event: HistoryEvent, outcome: int, error: str) -> tuple[int, str, tu
             details.by = details.by or timeline.cancelled_by
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
-    key = without_nul(key)
+    key = without_nul(key_of(task.optional))
     is_workflow = 1 + bool(details.parent) if task.kind == WORKFLOW else 0
     return outcome, error, (key, text, result, details_text, is_workflow)
 
 
 def _headers(text: bytes, details: Details) -> dict[str, str]:
     """Return a task's headers. If they are too large, leave out the largest, and note that."""
-    headers: dict[str, str] = json.decode(text or b"{}")
+    headers: dict[str, str] = json.decode(text)
     if len(text) <= MAX_FIELD_BYTES:
         return headers
     details.truncated.append("headers")

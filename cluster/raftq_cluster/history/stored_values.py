@@ -3,8 +3,9 @@
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any
 
-from raftq_cluster.backends.values import references
-from raftq_cluster.core.outcomes import ValueRow
+from raftq_cluster.core.field_types import has_stored_side_value
+from raftq_cluster.core.outcomes import TaskRow, ValueRow
+from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import HistoryEvent
 from raftq_cluster.history.recorder import OMITTED
 
@@ -30,8 +31,11 @@ def _with_rows(event: HistoryEvent, loaded: Iterator[Any]) -> HistoryEvent:
 
 
 def _rows_of(event: HistoryEvent) -> tuple[ValueRow, ...]:
-    return (event.after or event.before, *(() if event.journal is None else event.journal.chunks))
+    task = event.after or event.before
+    return (task,) if event.journal is None else (task, *event.journal.chunks)
 
 
 def _is_on_disk(row: ValueRow) -> bool:
-    return row.value is not OMITTED and bool(references.in_result(row))
+    if isinstance(row.value, Stored):
+        return row.value is not OMITTED
+    return isinstance(row, TaskRow) and has_stored_side_value(row.optional)
