@@ -21,14 +21,17 @@ def without_late_claims(sink: Sink, now_ms: Callable[[], int]) -> Sink:
     """Return a sink that passes outcomes on, with ``TOO_LATE`` for each late claim. ``now_ms`` returns the log time."""
 
     def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-        checked = [
-            TOO_LATE if isinstance(outcome, Claimed) and _is_late(outcome, now_ms()) else outcome
-            for outcome in outcomes
-        ]
+        checked = list(outcomes)
+        for position, outcome in enumerate(outcomes):
+            if isinstance(outcome, Claimed) and _is_late(outcome, now_ms()):
+                checked[position] = TOO_LATE
         sink(index, checked)
 
     return on_outcomes
 
 
 def _is_late(claimed: Claimed, now_ms: int) -> bool:
-    return any(row.at <= now_ms and row.modified + MIN_LATE_MS <= now_ms for row in claimed.tasks)
+    for row in claimed.tasks:
+        if row.at <= now_ms and row.modified + MIN_LATE_MS <= now_ms:
+            return True
+    return False
