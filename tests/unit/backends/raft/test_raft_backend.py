@@ -5,6 +5,7 @@ import errno
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import astuple
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 from tests.support.virtual.raft_node import DIRECTORY, EPOCH_MS, FakeClocks, RaftNode
 from tests.support.virtual.raft_operations import RecordingSink, drop, put, take
@@ -208,7 +209,7 @@ async def test_on_ready_reports_claimable_tasks():
 
 async def test_load_counts_tasks_and_bytes(node):
     await node.do(put("a", value=b"12345"), put("b"))
-    assert node.backend.load()[:2] == (2, 5)
+    assert astuple(node.backend.load())[:2] == (2, 5)
 
 
 # --- reads ----------------------------------------------------------------------------------------
