@@ -60,7 +60,7 @@ class Trace extends Page {
       ${this.searchForm()}
       <div>${gapNotices(gaps)}</div>
       ${jobs.length > 0
-        ? table('records', COLUMNS, jobs.map(row))
+        ? table('records traced', COLUMNS, jobs.map(row))
         : this.header && !more && empty('No job has this header', 'Its name and value must match exactly.')}
       <div class="foot commands">
         <rq-command line="${line('raftq trace', [this.header || 'NAME=VALUE'])}"></rq-command>

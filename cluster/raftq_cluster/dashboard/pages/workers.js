@@ -139,8 +139,9 @@ class Workers extends Page {
       withExpired.length > 0 && `Leases expired on ${
         withExpired.length === 1 ? placeOf(withExpired[0]) : `${withExpired.length} workers`
       }, and the tasks were returned to their queues.`,
-      unserved.length > 0 && html`<b>${tasks(unserved.reduce((sum, each) => sum + each.waiting, 0))}</b> in
-        ${unserved.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')} ${more(unserved)} waiting for a worker.`,
+      unserved.length > 0 && html`<b>${tasks(unserved.reduce((sum, each) => sum + each.waiting, 0))}</b> in queues that
+        no worker serves: ${unserved.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')}${
+          unserved.length > MAX_SHOWN && ' '}${more(unserved)}.`,
       all.length > 0 && idleness(idle, all.filter(({ claimed }) => claimed.length).length, all.length),
     ].filter(Boolean)
     return html`
