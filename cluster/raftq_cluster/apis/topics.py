@@ -5,6 +5,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftq.wire import subscriptions as api
 from raftq.wire.history import SearchReply, SearchRequest
 from raftq.wire.jobs import JobCounts, JobCountsRequest, is_under
@@ -45,12 +47,15 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     for name in names:
         subscribers = [await _subscriber_of(service, stored) for stored in by_topic[name]]
         topic = api.TopicStatus(name=name, subscribers=subscribers)
+        # With these permissions, a policy agent is asked only once.
+        reader = service.with_permissions(READ, name)
+        if await _add_backlog(reader, topic):
+            await _add_owed(call, service, topic, by_topic[name])
         if name in readable:
-            # With these permissions, a policy agent is asked only once.
-            reader = service.with_permissions(READ, name)
-            if await _add_backlog(reader, topic):
-                await _add_owed(call, service, topic, by_topic[name])
             await _add_unrouted(call, reader, topic)
+        else:  # the client learns only why its own subscribers take no copy
+            own = [replace(subscriber, owed=0) for subscriber in topic.subscribers]
+            topic = api.TopicStatus(name=name, subscribers=own)
         topics.append(topic)
     await _add_health(call, service, [each for topic in topics for each in topic.subscribers])
     return index, api.TopicsReply(topics=topics, more=more)

@@ -83,6 +83,10 @@ async def test_relay_gives_full_subscriber_one_copy_once_it_has_room(site):
         topic = await listed_when(service, lambda topic: topic.subscribers[1].error)
         assert "max_tasks" in topic.subscribers[1].error
         assert topic.subscribers[1].health == "blocked"
+        for name, health in ((MAIL, "blocked"), (POINTS, "healthy")):
+            (seen,) = (await ask(token(service, "team", f"read:{name}*"), "topics")).topics
+            assert [(each.health, each.owed) for each in seen.subscribers] == [(health, 0)]
+            assert (seen.backlog, seen.missing) == (UNSET, [])
         await ask(service, "configure", pattern=MAIL)
         await listed_when(service, lambda topic: not topic.backlog)
         assert await received(service, MAIL, len(values)) == values
