@@ -131,7 +131,7 @@ async def _debt(
         kind="budget_overdrawn",
         severity="note",
         what="A budget is in debt",
-        why=f"No task that uses it can start: {reason.text}.",
+        why=f"Tasks wait for it: {reason.text}.",
         do=reason.do,
         since=min(queue.oldest_ready_at or now_ms for queue in held_back),
     )

@@ -354,6 +354,7 @@ async def test_problems_note_a_long_debt_before_it_has_lasted_long(
     assert [(row.kind, row.severity, row.queue) for row in problems] == [
         ("budget_overdrawn", "note", "/m/tokens")
     ] * is_reported
+    assert all(row.why.startswith("Tasks wait") for row in problems)  # not those of every limit
     assert "/m/tokens" not in repr(await find_problems(node.reader_of("/m/a")))
 
 
