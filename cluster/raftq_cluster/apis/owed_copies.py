@@ -32,7 +32,7 @@ class Owed(NamedTuple):
 async def owed_copies(
     client: ServiceApi, topic: str, subscriptions: Iterable[Subscription]
 ) -> dict[str, Owed]:
-    """Return what is owed to each queue. The topic must be in this node's shard. The client need not be able to read it."""
+    """Return what is owed to each queue, even if the client may not read the topic. That must be in this shard."""
     subscribers = Subscribers(subscriptions, client.copy_checks, client.now_ms())
     query = Tasks(topic, "", (), MAX_OWED, False, "retrying", max_value_bytes=_MAX_READ_BYTES)
     rows = (await client.with_permissions(READ, topic).read(query, stale=True)).value
