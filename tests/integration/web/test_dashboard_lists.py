@@ -104,3 +104,11 @@ def test_deleting_paused_schedule_in_code_says_that_the_pause_is_lost(shop: Shop
     page.reload()
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Its pause is lost")
+
+
+@pytest.mark.weekly
+def test_workflows_counts_those_whose_function_no_worker_has_declared(shop: Shop) -> None:
+    shop.client.put_many([Insert("/undeclared/order", {}, kind="workflow")])
+    page = shop.open("workflows.html")
+    expect(page.locator("tbody tr", has_text="/undeclared/")).to_be_visible()
+    assert "found." in page.locator(".summary").inner_text()

@@ -131,6 +131,13 @@ def test_dead_letters_have_one_count_everywhere(sick: Sick) -> None:
         assert row.removesuffix(" Requeue").endswith(f" {failure['tasks']}")
 
 
+def test_summary_of_a_queue_without_backlog_counts_its_failures(sick: Sick) -> None:
+    (counts,) = [row for row in sick.listed("jobs") if row["name"] == "/sick/receipt"]
+    sick.visit(url("queue", name="/sick/receipt"))
+    summary = "No backlog. {retrying} tasks retrying. {failed} tasks dead-lettered."
+    assert sick.page.locator(".summary").inner_text() == summary.format(**counts)
+
+
 def test_subscribers_have_the_health_of_topics(sick: Sick) -> None:
     (topic,) = sick.listed("topics")
     assert [each["health"] for each in topic["subscribers"]] == ["healthy", "failing"]

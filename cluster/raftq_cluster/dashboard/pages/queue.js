@@ -397,9 +397,11 @@ class Queue extends Page {
 // backlog growing while workers drain a batch.
 function summary(stats, series, reason, hasGrown) {
   if (stats.paused) return html`${state('paused')} ${waiting(stats.waiting)} until the queue is resumed.`
-  const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'
   if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
-  if (!stats.waiting) return retrying || 'No backlog.'
+  if (!stats.waiting) {
+    return html`No backlog. ${['retrying', 'failed'].filter((each) => stats[each])
+      .map((each) => `${tasks(stats[each])} ${labelOf(each)}.`).join(' ')}`
+  }
   const latency = formatDuration(now() - stats.oldest)
   const waits = html`${reason && throughput(reason)} The oldest task has waited <b>${latency}</b>${
     reason ? html`: ${waitReason(reason)}` : '.'}`

@@ -70,6 +70,9 @@ class Workflows extends Page {
 
   view({ workflows, next, gaps, functions }) {
     const isFiltered = Object.keys(this.filters).length > 0
+    // The totals cover only the functions that a worker has declared.
+    const hasTotals = !isFiltered && workflows.every(({ workflow, state }) =>
+      !LIVE.includes(state) || functions.some(({ name }) => name === workflow))
     const total = (state) => functions.reduce((sum, counts) => sum + (counts[state] ?? 0), 0)
     const live = LIVE.reduce((sum, state) => sum + total(state), 0)
     const counts = [...LIVE, 'failed'].filter(total)
@@ -78,10 +81,10 @@ class Workflows extends Page {
     return html`
       ${pageHeader({
         title: this.heading,
-        message: html`<b>${isFiltered
-          ? foundText(workflows.length, 'workflow', next)
-          : `${counted(live)} in progress`}.</b>
-          ${!isFiltered && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
+        message: html`<b>${hasTotals
+          ? `${counted(live)} in progress`
+          : foundText(workflows.length, 'workflow', next)}.</b>
+          ${hasTotals && counts.length > 0 && html`${counts}, including children. `}Live and ended ${
           !hasChildren(this.filters) && 'top-level '}workflows, newest first${
           this.filters.key_prefix && ', after those with exactly this key'}.`,
         actions: !this.filters.signal
