@@ -8,10 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.wire import subscriptions as api
+from raftq.wire.diagnosis import BottlenecksRequest
 from raftq.wire.history import SearchReply, SearchRequest
 from raftq.wire.jobs import JobCounts, JobCountsRequest, is_under
 from raftq.wire.names import dead_letter_queue
-from raftq_cluster.apis.diagnostics.thresholds import LATE_MS
+from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, UNSERVED_MS
 from raftq_cluster.apis.kinds import AsyncVerb, Call, Result, Verb
 from raftq_cluster.apis.owed_copies import owed_copies
 from raftq_cluster.apis.reading import cut
@@ -77,26 +78,43 @@ async def _add_health(call: Call, service: ServiceApi, subscribers: list[api.Sub
     readable = await readable_names(service, [*queues, *map(dead_letter_queue, queues)])
     names = sorted(name for name in queues if {name, dead_letter_queue(name)} <= readable)
     by_name = {name: JobCounts(name=name) for name in names}
+    unserved = set[str]()
     for start in range(0, len(names), _MAX_COUNTED):
         request = JobCountsRequest(exact=names[start : start + _MAX_COUNTED])
         _, reply = await call(service, "job_counts", request)
         by_name.update((counts.name, counts) for counts in reply.functions)
+        unserved |= await _unserved(call, service, reply.functions)
     for subscriber in subscribers:
         if counts := by_name.get(subscriber.queue):
             subscriber.waiting, subscriber.retrying = counts.waiting, counts.retrying
             subscriber.failed = counts.failed
-            subscriber.health = _health_of(counts, service.now_ms())
+            subscriber.health = _health_of(counts, service.now_ms(), unserved)
         if subscriber.held_until or subscriber.error:
             subscriber.health = "held" if subscriber.held_until else "blocked"
 
 
-def _health_of(counts: JobCounts, now_ms: int) -> api.Health:
+async def _unserved(call: Call, service: ServiceApi, functions: list[JobCounts]) -> set[str]:
+    """Return the functions whose jobs have waited for a while because they have no worker."""
+    names = [each.name for each in functions if _claimable_ms(each, service.now_ms()) > UNSERVED_MS]
+    if names:
+        with suppress(Refusal):  # this verb asks all shards, and one may be down
+            request = BottlenecksRequest(exact=names, limit=len(names))
+            _, reply = await call(service, "bottlenecks", request)
+            return {each.name for each in reply.bottlenecks if each.code == "no_worker"}
+    return set()
+
+
+def _claimable_ms(counts: JobCounts, now_ms: int) -> int:
+    return now_ms - ((counts.queue and counts.queue.claimable_since) or now_ms)
+
+
+def _health_of(counts: JobCounts, now_ms: int, unserved: set[str]) -> api.Health:
     queue = counts.queue
     if counts.retrying or counts.failed:
         return "failing"
     if queue and (queue.paused or queue.snoozed_until):
         return "paused"
-    is_late = queue and queue.claimable_since and queue.claimable_since < now_ms - LATE_MS
+    is_late = counts.name in unserved or _claimable_ms(counts, now_ms) > LATE_MS
     return "late" if is_late else "healthy"
 
 

@@ -15,6 +15,7 @@ from tests.support.postgres.server import fresh_schema, shared_server
 from raftq.postgres import insert
 from raftq.testing import ManualClock
 from raftq.wire.membership import MovePrefixRequest
+from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
@@ -127,6 +128,31 @@ async def test_topics_report_health_and_counts_of_readable_subscribers(site):
         team = token(service, "team", f"read:{PAID}", f"read:{MAIL}*")
         unknown = ("unknown", UNSET, UNSET, UNSET)
         assert await subscribers(team) == [unknown, ("failing", 1, 2, 1)]
+
+
+async def test_topics_call_no_subscriber_healthy_whose_jobs_wait_without_a_worker():
+    async with apart_from_subscriptions() as service:
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        await publish(service, 1)
+        await asyncio.sleep(UNSERVED_MS / 1_000 + 2)
+        (topic,) = (await ask(service, "topics")).topics
+        assert topic.subscribers[0].health == "late"
+        await publish(service, 2)
+        await received(service, MAIL)
+        (topic,) = (await ask(service, "topics")).topics
+        assert topic.subscribers[0].health == "healthy"
+
+
+async def test_reason_of_a_parked_message_names_no_failure():
+    async with raft() as service:
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        await ask(service, "configure", pattern=MAIL, max_tasks=1)
+        await publish(service, 1, 2)
+        await listed_when(service, lambda topic: topic.subscribers[0].owed)
+        (message,) = (await ask(service, "tasks", queue=PAID)).tasks
+        reason = await ask(service, "reason", id=message.id)
+        assert reason.text == "it waits until each subscriber can take its copy"
+        assert reason.do == f"to see which cannot: raftq topics --path {PAID}"
 
 
 async def test_relay_on_postgres_copies_only_committed_sql_inserts():

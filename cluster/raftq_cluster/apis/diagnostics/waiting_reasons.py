@@ -61,6 +61,7 @@ from raftq_cluster.core.queries import Groups, Statuses, Tasks, Time
 from raftq_cluster.core.tables.task_state import has_holder, is_dead_lettered, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.topics.delivery import is_parked
 
 # When tasks wait for busy workers, the explanation points to the longest-running task if it has run this long.
 LONG_RUN_MS: Final = 10_000
@@ -249,6 +250,9 @@ def _retry_command(task: TaskRow) -> str:
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
     if has_holder(task):
         return Reason(code="running", text=f"it is claimed by {task.claimant}")
+    if is_topic(task.queue) and is_parked(task):
+        do = f"to see which cannot: {command_line('raftq topics --path', task.queue)}"
+        return Reason(code="retry", text="it waits until each subscriber can take its copy", do=do)
     if _has_error(task):
         return Reason(
             code="retry",
