@@ -3,8 +3,10 @@
 A request costs the client and the node several times as much as one more insert in it. So while a request for a queue
 is in flight, further calls wait in that queue's *line*, and then share the next request. A lone call is sent at once.
 
-A shared request is retried only if it may have been applied. After any other failure, its calls return to the front of
-the line, and go in smaller requests. So a call is refused only when it is alone, and a cancelled one is not sent again.
+A shared request is retried only if it may have been applied. After any other failure, its calls go separately or in
+smaller requests. So a call is refused only when it is alone, and a cancelled one is not sent again.
+
+A call that waits for storage gives up its turn, because smaller jobs may fit.
 
 A call that has waited for half of its timeout leaves the line, and is sent alone. So it does not fail because an
 earlier one is stuck, and in an outage it gets an error of its own. ``client/raftq/DESIGN.md`` has the reasons.
@@ -21,10 +23,10 @@ from typing import Any, Final, TypeAlias
 
 from raftq.client.async_client import MAX_PARTS, calls_of
 from raftq.client.sync_client import Bridge
-from raftq.errors import InternalError, OutcomeUnknown, RaftqError
+from raftq.errors import InternalError, OutcomeUnknown, RaftqError, TooLarge
 from raftq.model.tasks import Receipt, Receipts
 from raftq.system.real_clock import monotonic
-from raftq.transport.api import RETRIES_UNAPPLIED
+from raftq.transport.api import ON_NO_SPACE, RETRIES_UNAPPLIED
 from raftq.wire.documents import Insert
 from raftq.wire.formats import encode
 from raftq.wire.sizes import LARGE_BYTES
@@ -42,14 +44,23 @@ async def send_insert(bridge: Bridge, insert: Insert) -> Receipt:
     if name in _lines:
         line = _lines[name] = _lines[name] or _Line(name)
         return await line.send(insert)
-    _lines[name] = None
+    _lines[name], has_turn = None, True
+
+    def end_turn() -> None:
+        nonlocal has_turn
+        if has_turn:
+            has_turn = False
+            if followers := _lines[name]:
+                followers.end_turn(None)
+            else:
+                del _lines[name]
+
+    ON_NO_SPACE.set(partial(name[1].call_soon_threadsafe, end_turn))
     try:
         return (await bridge.acall(lambda client: calls_of(client).insert([insert]))).inserted[0]
     finally:
-        if followers := _lines[name]:
-            followers.end_turn(None)
-        else:
-            del _lines[name]
+        ON_NO_SPACE.set(None)
+        end_turn()
 
 
 @dataclass(slots=True, eq=False)
@@ -81,11 +92,13 @@ class _Line:
         self._waiting.append(call)
         if self._timer is None:
             self._release_overdue()
+        ON_NO_SPACE.set(partial(self._loop.call_soon_threadsafe, self.end_turn, call))
         try:
             receipt = await call.receipt or (await self._request([call])).inserted[0]
             self._max_calls += 1
             return receipt
         finally:
+            ON_NO_SPACE.set(None)
             self.end_turn(call)
 
     def end_turn(self, call: _Call | None) -> None:
@@ -142,7 +155,7 @@ class _Line:
         return self._bridge.acall(lambda client: calls_of(client).insert(inserts, spent_s=spent_s))
 
     def _conclude(self, calls: list[_Call], shared: asyncio.Task[Receipts]) -> None:
-        """Give the callers of a shared request its outcome. If it was not applied, put them back into the line."""
+        """Give the callers of a shared request its outcome. If it was not applied, have them sent again."""
         error = OutcomeUnknown() if shared.cancelled() else shared.exception()
         if error is None:
             for call, receipt in zip(calls, shared.result().inserted, strict=True):
@@ -156,6 +169,11 @@ class _Line:
                 own_error = copy(error) if isinstance(error, RaftqError) else error
                 own_error.__cause__ = error.__cause__
                 call.receipt.set_exception(own_error)
+            return
+        if _blames_a_job(error) and self._bridge.keeps_order():
+            # All in this turn, or a steady share of bad jobs would limit the queue to one job for each round trip.
+            for call in calls:
+                call.receipt.set_result(None)
             return
         self._max_calls = 1
         self._waiting.extendleft(reversed(calls))
@@ -176,6 +194,10 @@ class _Line:
                 return
             if not (receipt := self._waiting.popleft().receipt).cancelled():
                 receipt.set_result(None)
+
+
+def _blames_a_job(error: BaseException) -> bool:
+    return isinstance(error, RaftqError) and not (error.retryable or isinstance(error, TooLarge))
 
 
 def _may_be_applied(error: BaseException) -> bool:

@@ -1,6 +1,7 @@
 """The interfaces between the client, ``failover`` and the connection to one node."""
 
 import math
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
@@ -16,6 +17,9 @@ RETRY_UNTIL: Final = ContextVar("retry_until", default=math.inf)
 
 RETRIES_UNAPPLIED: Final = ContextVar("retries_unapplied", default=True)
 """Whether a call is retried that was certainly not applied. Callers set it to False if they retry in another form."""
+
+ON_NO_SPACE: Final = ContextVar[Callable[[], object] | None]("on_no_space", default=None)
+"""Called, in any thread, when a call waits for storage that a smaller request might not need."""
 
 UploadMode = Literal["send", "wait", "raise"]
 UPLOAD_MODE: Final = ContextVar[UploadMode]("upload_mode", default="send")

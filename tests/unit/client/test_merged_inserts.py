@@ -134,6 +134,10 @@ def intercept(monkeypatch: pytest.MonkeyPatch, channel_class: Any, shop: Shop) -
     monkeypatch.setattr(channel_class, "send", intercepted)
 
 
+async def take_a_second(send: Send, _timeout_s: float) -> Any:
+    return (await asyncio.gather(send(), asyncio.sleep(1)))[0]
+
+
 async def refuse_connection(_send: Send, _timeout_s: float) -> None:
     raise ConnectionLost("the connection was refused")
 
@@ -228,10 +232,7 @@ async def test_aenqueue_lets_last_replacement_win(shop):
 
 
 async def test_aenqueue_with_busy_key_does_not_take_round_trip_for_each_job(shop):
-    async def delay(send: Send, _timeout_s: float) -> Any:
-        return (await asyncio.gather(send(), asyncio.sleep(1)))[0]
-
-    shop.fault = delay
+    shop.fault = take_a_second
     async with asyncio.timeout(4):
         await asyncio.gather(*[shop.job.options(key="k").aenqueue(n) for n in NUMBERS])
 
@@ -302,6 +303,14 @@ async def test_aenqueue_of_bad_job_fails_alone_and_keeps_order_of_others(shop):
     assert await shop.stored() == [n for n in NUMBERS if n not in bad]
 
 
+async def test_aenqueue_among_bad_jobs_does_not_take_round_trip_for_each_job(shop):
+    shop.fault, bad = take_a_second, shop.job.options(priority=10**30)
+    async with asyncio.timeout(3.5):
+        found = await kinds([(bad if n % 3 == 2 else shop.job).aenqueue(n) for n in NUMBERS])
+    assert found == ["Job", "Job", "InvalidRequest"] * 4
+    assert await shop.stored() == [n for n in NUMBERS if n % 3 != 2]
+
+
 @pytest.mark.parametrize("shop", ["http with tokens"], indirect=True)
 async def test_aenqueue_without_permission_fails_alone(shop):
     @shop.app.job(name="forbidden")
@@ -330,6 +339,24 @@ async def test_aenqueue_into_full_store_tells_each_caller(shop):
     found = await kinds([shop.job.aenqueue(n, "x" * size) for n, size in enumerate(sizes)])
     assert found == ["Job", "Overloaded", "Overloaded"]
     assert await shop.stored() == [0]
+
+
+@pytest.mark.parametrize(
+    ("shop", "large"),
+    [("text", 0), ("text", 1), pytest.param("http with tokens", 0, marks=pytest.mark.real_time)],
+    indirect=["shop"],
+)
+async def test_aenqueue_that_fits_does_not_wait_for_job_that_is_too_large_for_store(shop, large):
+    await shop.job.options(delay="1h").aenqueue(-1, "x" * 3 * LARGE_BYTES)
+    sizes = [LIMITS.max_stored_bytes * (n == large) for n in range(4)]
+    calls = [asyncio.create_task(shop.job.aenqueue(n, "x" * size)) for n, size in enumerate(sizes)]
+    waiting = calls.pop(large)
+    async with asyncio.timeout(TIMEOUT_S / 2 - 0.1):
+        await asyncio.gather(*calls, shop.job.aenqueue(4))
+        await shop.job.aenqueue(5)
+    assert not waiting.done()
+    waiting.cancel()
+    assert await shop.stored() == [n for n in range(6) if n != large]
 
 
 async def test_aenqueue_after_job_of_unconfirmed_transaction_fails_alone(shop):
