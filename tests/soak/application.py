@@ -40,6 +40,8 @@ POLLS: Final = 18  # that wait for each other; more than ``RATE`` lets poll each
 DEAD: Final = "dead-"  # a group that begins with it times out
 SUBSCRIBERS: Final = ("grant_points", "send_invoice")  # of ``paid``; they share a limit
 SHARED_RATE: Final = 4  # of that limit, per second; it also has ``MAX_RUNNING``
+TOKEN_RATE: Final = 1_000  # of the budget of ``summarize``, per second
+ESTIMATE: Final = 500  # the tokens that each of its starts is charged
 _TIMEOUTS: Final = 2  # of each job of such a group
 _UPDATES_PER_RESTART: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
@@ -105,6 +107,12 @@ async def sync(item: str, payload: str) -> None:
 
 
 async def notify(item: str, payload: str) -> None:
+    await _run_limited(item, payload, 0)
+
+
+async def summarize(item: str, payload: str) -> None:
+    """Only a budget limits it. It costs more than its estimate, so nothing is refunded."""
+    raftq.current_job().charge(tokens=ESTIMATE + 100)
     await _run_limited(item, payload, 0)
 
 
@@ -306,6 +314,13 @@ class Shop:
         self.cart = app.workflow(**common)(cart)
         self.ingest = self._add_ingest(common, ship_job)
         self.paid = self._add_topic()
+        self.summarize = self._add_summarize(common)
+
+    def _add_summarize(self, common: dict[str, Any]) -> Any:
+        tokens = self.app.budget("tokens", unit="tokens", rate=f"{TOKEN_RATE}/s")
+        llm = self.app.limit("llm", budgets=[tokens])
+        job = self.app.job(uses=llm, cost=lambda item, payload: {"tokens": ESTIMATE}, **common)
+        return job(summarize)
 
     def _add_topic(self) -> Any:
         topic = self.app.topic(paid)

@@ -13,6 +13,7 @@ from tests.chaos.guarantees import Guarantee
 from tests.soak.application import (
     AFTER_REVIEW,
     CHUNKS,
+    ESTIMATE,
     MAX_RUNNING,
     RATE,
     REPORT_S,
@@ -20,10 +21,13 @@ from tests.soak.application import (
     SUBSCRIBERS,
     TENANT_RATE,
     TICK_S,
+    TOKEN_RATE,
     UNDO_OF,
 )
+from tests.soak.clients import ATTEMPTS, BACKOFF_S
 from tests.soak.events import (
     Acknowledged,
+    Attempted,
     Cancelled,
     Counted,
     Deduplicated,
@@ -71,6 +75,8 @@ GUARANTEES: Final = (
     Guarantee("A rate limit holds", "rate-limited runs", ("rate exceeded",)),
     Guarantee("A limit holds for all functions that share it", "runs at the shared limit", ("shared limit exceeded",)),
     Guarantee("A tenant's rate limit holds for its children", "runs of tenants", ("tenant's rate exceeded",)),
+    Guarantee("A budget holds", "runs with a budget", ("budget exceeded",)),
+    Guarantee("Failed tasks follow their queue's retry policy", "dead letters", ("wrong retry",)),
     Guarantee("Every job gets its turn, while others poll or time out", "competing jobs", ("starved",)),
     Guarantee("A batch fails only the job with the bad item", "batches of several jobs", ("wrong batch",)),
     Guarantee("Large arguments and results arrive intact", "large documents", ("wrong document",)),
@@ -109,7 +115,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _tenant_rate, _schedules, _reports, _order, _steps,
-                 _shared_limit, _updates, _undos, _streams, _outputs, _forks, _rollbacks,
+                 _shared_limit, _budget, _retries, _updates, _undos, _streams, _outputs, _forks, _rollbacks,
                  _disks, _history, _backups, _log, _growth, _collections):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
@@ -216,6 +222,32 @@ def _tenant_rate(events: Events, evidence: Counter[str]) -> Iterator[str]:
         for tenant, own in _grouped(runs, lambda it: it.group).items():
             for claimed_ms in _claims_above(TENANT_RATE, own):
                 yield f"tenant's rate exceeded: {tenant} in {queue} at {claimed_ms}"
+
+
+def _budget(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """A second can use its own allowance, and half as much that was saved.
+
+    One more job overdraws the budget, and another can use the refund of a claim that never ran.
+    """
+    starts = TOKEN_RATE * 3 // 2 // ESTIMATE + 2
+    for queue, runs in _runs(events, "/summarize").items():
+        evidence["runs with a budget"] += len(runs)
+        for claimed_ms in _claims_above(starts, runs):
+            yield f"budget exceeded: {queue} at {claimed_ms}"
+
+
+def _retries(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """The backoff doubles, and jitter takes off up to half. All leases are equally long."""
+    for item, claims in _grouped(events[Attempted], lambda claim: claim.item).items():
+        evidence["dead letters"] += claims[-1].is_dead
+        for claim in claims:
+            if claim.failures > ATTEMPTS or claim.is_dead != (claim.failures == ATTEMPTS):
+                yield f"wrong retry: {claim}, but it has {ATTEMPTS} attempts"
+        for earlier, later in pairwise(claims):
+            waited_ms = later.until_ms - earlier.until_ms
+            is_retry = later.failures > earlier.failures and not later.is_dead
+            if is_retry and waited_ms < BACKOFF_S * 1_000 * 2**earlier.failures / 2:
+                yield f"wrong retry: {item} ran {waited_ms} ms after attempt {later.failures}"
 
 
 def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:

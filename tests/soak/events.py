@@ -126,6 +126,15 @@ class Ran(Event):
     group: str = ""
 
 
+class Attempted(Event):
+    """A claim of a task that always fails, from its queue or its dead-letter queue. ``until_ms`` ends the lease."""
+
+    item: str
+    failures: int
+    until_ms: int
+    is_dead: bool = False
+
+
 class Ticked(Event):
     """The receipt of a scheduled job."""
 

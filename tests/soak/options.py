@@ -16,12 +16,12 @@ _WAITING: Final = 150_000
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
-keys, limits and schedules, a topic, workflows, updates, forks, streams, batches,
-large values, tenants, SQS clients, a backlog that grows and drains, one that
-stays, queues that come and go, jobs that poll, groups that time out, and the job
-history with logs. Meanwhile, partition the network, delay its links, kill nodes
-and workers, replace nodes, fill a disk, deploy new code and roll it back, and
-restore backups.
+keys, limits, a budget and schedules, a topic, workflows, updates, forks, streams,
+batches, large values, tenants, SQS clients, a queue with a retry policy, a backlog
+that grows and drains, one that stays, queues that come and go, jobs that poll,
+groups that time out, and the job history with logs. Meanwhile, partition the
+network, delay its links, kill nodes and workers, replace nodes, fill a disk,
+deploy new code and roll it back, and restore backups.
 
 At the end, check every acknowledged operation, and that no resource keeps
 growing; the latter needs at least an hour. Ctrl-C ends the run early, and

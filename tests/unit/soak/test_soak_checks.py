@@ -80,6 +80,9 @@ CORRECT: list[Event] = [
     *(notified(ms) for ms in (9_000, 9_000, 9_000, 9_000, 9_250, 9_500, 9_750)),
     classified(9_000), classified(9_500), classified(9_600, "globex"), classified(10_000),
     *(subscribed("send_invoice", at / 4, 250 * at) for at in range(3)), subscribed("grant_points", 2, 750),
+    *(e.Ran("/shop/summarize", 0, ms, True) for ms in range(0, 1_000, 200)),
+    e.Attempted("failing/1", 0, 0), e.Attempted("failing/1", 1, 3_000), e.Attempted("failing/1", 2, 9_000),
+    e.Attempted("failing/1", 3, 9_001, is_dead=True),
     e.Counted("batches of several jobs"), e.Counted("large documents"), e.Counted("waiting tasks"),
     tick(5_000), tick(10_000, late_ms=5_500), tick(20_000), tick(20_000, app="/steady"),
     step("order/1", "reserve"), step("order/1", "pay", "reserve a"),
@@ -128,6 +131,10 @@ DOCTORED = [
     ("shared limit exceeded", plus(subscribed("grant_points", 0.6, 5_000))),
     ("shared limit exceeded", plus(subscribed("grant_points", 5, 999))),
     ("tenant's rate exceeded", plus(classified(10_499))),
+    ("budget exceeded", plus(e.Ran("/shop/summarize", 0, 999, True))),
+    ("wrong retry", plus(e.Attempted("failing/2", 3, 0))),
+    ("wrong retry", plus(e.Attempted("failing/2", 1, 0, is_dead=True))),
+    ("wrong retry", plus(e.Attempted("failing/2", 1, 0), e.Attempted("failing/2", 2, 5_999))),
     ("wrong schedule", plus(e.Reported("acme", 5, "b"))),
     ("wrong schedule", plus(e.Reported("acme", 6, "b"))),
     ("wrong schedule", plus(e.Scheduled("beta", 5))),
@@ -226,7 +233,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 35 guarantees held under 2 faults"),
+        (CORRECT, 0, "PASSED: 37 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
