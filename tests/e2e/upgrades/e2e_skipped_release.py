@@ -1,6 +1,8 @@
 """This checkout, the latest release and the release before it, as real nodes and clients."""
 
 import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -23,14 +25,26 @@ from tests.support.postgres.server import shared_server
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import (
     COMMAND_S,
+    REPOSITORY,
     NodeFailedError,
     NodeProcess,
+    child_environment,
     run_module,
     run_raftq,
     run_raftqd,
 )
+from tests.support.stored_data.contents import read_contents
 
 REFUSAL = "runs a version of raftq that is more than one release older"
+FILL = """
+import sys, raftq
+from tests.support.stored_data import fill
+
+with raftq.Client(sys.argv[1], timeout=60) as client:
+    for store in (fill.store_tasks, fill.store_limits, fill.store_docs):
+        store(client)
+fill.store_sqs_queues(sys.argv[1])
+"""
 
 
 def _unpacked(commit: str, folder: Path) -> Version:
@@ -82,6 +96,24 @@ def _check_worker_is_listed(at: NodeProcess, elsewhere: NodeProcess, name: str) 
         until(is_listed, "the worker is listed")
         operator.put(f"/{name}", 1)
         assert claim.result()
+
+
+def test_stopped_cluster_keeps_everything(tmp_path: Path, oldest: Version) -> None:
+    with ClusterProcess(tmp_path, 3, env=oldest.env) as cluster:
+        command = [sys.executable, "-c", FILL, cluster["n1"].http_url]
+        env = child_environment(oldest.env)
+        env["PYTHONPATH"] += os.pathsep + str(REPOSITORY / "scripts/lib")
+        subprocess.run(command, cwd=tmp_path, env=env, timeout=COMMAND_S, check=True)
+        before = read_contents(cluster["n1"].http_url)
+        kinds = {name.split()[0] for name in before}
+        assert kinds >= {"task", "group", "doc", "setting", "history"}
+        for node in cluster.nodes.values():
+            assert node.stop() == 0
+            node.run_with(None)
+        cluster.start()
+        for node in cluster.nodes.values():
+            assert read_contents(node.http_url) == before
+        _command(cluster["n1"], "cluster", "verify")
 
 
 def test_stopped_cluster_opens_and_works_in_its_old_format(
