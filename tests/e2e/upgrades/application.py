@@ -1,4 +1,4 @@
-"""Run the clients and workers of ``shop`` with each version in turn, and check that every step has run once."""
+"""Run the clients and workers of ``shop`` and ``newsletter`` with each version in turn, and check what has run."""
 
 import asyncio
 import json
@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from random import Random
@@ -25,6 +25,9 @@ _LANGUAGES: Final = ("python", "typescript")
 _FIRST_HALF: Final = ("reserve", "charge", "confirm", "first label", "pack 0", "pack 1", "load")
 _SECOND_HALF: Final = ("pack 2", "pack 3", "pack 4", "pack 5", "unload", "second label", "refund")
 _LEGS: Final = tuple(f"leg {number}" for number in range(20))
+_SUBSCRIBERS: Final = ("mail", "archive")
+_MESSAGES: Final = 3  # of each turn
+_WORK: Final = (sys.executable, "-m", "raftq.cli", "work")
 
 
 class Run(NamedTuple):
@@ -65,12 +68,21 @@ class Application:
         self._has_advanced = asyncio.Event()
 
     async def run(self) -> None:
-        """Take turns until ``is_stopping`` is set, and then one more, which finishes all workflows."""
-        while not self.is_stopping:
-            await self._take_turn()
-            self.turn += 1
-            self._has_advanced.set()
-        await self._take_turn("--last")
+        """Take turns until ``is_stopping`` is set, and then one more, which finishes all work."""
+        releases: list[asyncio.subprocess.Process] = []  # the running workers of ``newsletter``
+        async with AsyncExitStack() as stack:
+            while not self.is_stopping:
+                command = (*_WORK, "newsletter", "--claimant", f"release-{self.turn}")
+                release = self._running("subscribers", self._python_environment(), *command)
+                releases.append(await stack.enter_async_context(release))
+                await self._take_turn()
+                if len(releases) > 2:  # so a deploy is in progress whenever a node changes
+                    releases.pop(0).terminate()
+                self.turn += 1
+                self._has_advanced.set()
+            await self._take_turn("--last")
+            for worker in releases:
+                worker.terminate()
 
     async def wait_for_turn(self, version: Version, after: int) -> None:
         """Wait until ``version`` has had a whole turn after the turn ``after``."""
@@ -78,23 +90,27 @@ class Application:
             self._has_advanced.clear()
             await self._has_advanced.wait()
 
-    def check(self) -> int:
-        """Check each execution, after ``run`` has returned. Return the number of workflows."""
+    def check(self) -> dict[str, int]:
+        """Check each execution, after ``run`` has returned. Return the numbers of workflows and messages."""
         runs = self._runs()
         for run in runs:
             root = self._version(run.turn).root
             assert Path(run.package).is_relative_to(root / "client"), f"not from {root}: {run}"
-        # The legs of a relay can run in either turn.
+        # The legs of a relay can run in either turn, and a subscriber in any release.
         actual = Counter(
-            (it.order, it.action, None if it.action in _LEGS else it.turn) for it in runs
+            (run.order, run.action, None if run.action in _LEGS + _SUBSCRIBERS else run.turn)
+            for run in runs
         )
         expected = Counter(self._expected_runs())
         assert actual == expected, f"extra: {actual - expected}, missing: {expected - actual}"
-        return len({run.order for run in runs})
+        messages = {run.order for run in runs if run.action in _SUBSCRIBERS}
+        return {"workflows": len({run.order for run in runs} - messages), "messages": len(messages)}
 
     def _expected_runs(self) -> Iterator[tuple[str, str, int | None]]:
         for turn in range(self.turn):
             yield from ((f"relay-{turn}", leg, None) for leg in _LEGS)
+            for message in (f"message-{turn}-{number}" for number in range(_MESSAGES)):
+                yield from ((message, subscriber, None) for subscriber in _SUBSCRIBERS)
             for order in (f"{language}-{turn}" for language in _LANGUAGES):
                 yield from ((order, action, turn) for action in _FIRST_HALF)
                 yield from ((order, action, turn + 1) for action in _SECOND_HALF)
@@ -106,17 +122,14 @@ class Application:
         return self._versions[turn % len(self._versions)]
 
     async def _take_turn(self, *options: str) -> None:
-        python, typescript = (
-            self._environment(self._rng.choice((TEXT, HTTP))),
-            self._environment(HTTP),
-        )
+        python, typescript = self._python_environment(), self._environment(HTTP)
         shop = (self._node_js, str(_HERE / "shop.mts"))
-        work = (sys.executable, "-m", "raftq.cli", "work", "shop")
         every_call = (str(_HERE / "every_call.py"), python["RAFTQ_URL"], f"calls-{self.turn}")
         async with (
-            self._running("python-worker", python, *work) as python_worker,
+            self._running("python-worker", python, *_WORK, "shop") as python_worker,
             self._running("typescript-worker", typescript, *shop, "work") as typescript_worker,
             self._running("every-call", python, sys.executable, *every_call),
+            self._running("publisher", python, sys.executable, str(_HERE / "newsletter.py"), *options),
             self._running("typescript", typescript, *shop, *options) as typescript_customer,
             self._running("python", python, sys.executable, str(_HERE / "shop.py"), *options) as customer,
         ):  # fmt: skip
@@ -132,6 +145,9 @@ class Application:
         wanted = {(f"{it}-{turn}", action) for it in _LANGUAGES for action in _FIRST_HALF}
         missing = wanted - {(run.order, run.action) for run in self._runs()}
         return f"these have not run: {sorted(missing)}" if missing else ""
+
+    def _python_environment(self) -> dict[str, str]:
+        return self._environment(self._rng.choice((TEXT, HTTP)))
 
     def _environment(self, listener: str) -> dict[str, str]:
         version = self._version(self.turn)

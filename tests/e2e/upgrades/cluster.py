@@ -124,6 +124,23 @@ class MixedCluster(ChaosCluster):
         return process.logs().splitlines()[-1]
 
 
+class GrownCluster(MixedCluster):
+    """Begins as a standalone node, which the others join at the first start."""
+
+    def _create_initial_nodes(self, suffix: str) -> None:
+        self.founder = self._create_node(self._spare_hosts[0] + suffix)
+
+    async def start_all(self) -> None:
+        await super().start_all()
+        while len(self.nodes) < self.count:
+            await self.start(self.add().id)
+            await until_solved(self._without_vote)
+
+    async def _without_vote(self) -> str:
+        roles = {id_: await self.role(id_) for id_ in self.nodes}
+        return "" if set(roles.values()) == {"leader", "follower"} else f"the roles are {roles}"
+
+
 class MixedPostgresCluster(MixedCluster):
     """Nodes that share a database, which ``flags`` must name."""
 

@@ -109,7 +109,7 @@ class UpgradeRounds:
         finally:
             await load.finish()
         await self._check_nodes()
-        self._counts["workflows"] = self._application.check()
+        self._counts.update(self._application.check())
         # The clients' last requests may still be in flight. A graceful restart completes them before the check.
         for cluster in self._setup.clusters:
             await asyncio.gather(*map(cluster.stop, cluster.nodes))

@@ -13,7 +13,12 @@ from tests.chaos.faults import membership, network, process
 from tests.chaos.faults.context import FaultContext, random_duration_s
 from tests.chaos.faults.schedule import Injector
 from tests.chaos.networks.proxy_network import ProxyNetwork
-from tests.e2e.upgrades.cluster import MixedCluster, MixedPostgresCluster, until_solved
+from tests.e2e.upgrades.cluster import (
+    GrownCluster,
+    MixedCluster,
+    MixedPostgresCluster,
+    until_solved,
+)
 from tests.e2e.upgrades.versions import Version
 from tests.support.in_process.shard_pair import SECRET
 from tests.support.postgres.cutting_proxy import CuttingProxy
@@ -70,6 +75,18 @@ async def _raft(count: int, site: Site) -> Setup:
     proxies = await site.network(hosts)
     cluster = MixedCluster(site.folder, proxies, hosts, count, site.report, site.earlier)
     return Setup([cluster], changes=[membership.replace])
+
+
+async def _grown(site: Site) -> Setup:
+    """No node is replaced, so that the one that was standalone goes through each change of version."""
+    hosts = ["n1", "n2", "n3"]
+    proxies = await site.network(hosts)
+    cluster = GrownCluster(site.folder, proxies, hosts, len(hosts), site.report, site.earlier)
+
+    async def add_join_wait() -> None:
+        cluster.founder.process.add_flags("--join", "wait")
+
+    return Setup([cluster], prepare=add_join_wait)
 
 
 async def _shards(site: Site) -> Setup:
@@ -155,6 +172,7 @@ SETUPS: Final[dict[str, Callable[[Site], Awaitable[Setup]]]] = {
     "standalone": _standalone,
     "three": partial(_raft, 3),
     "five": partial(_raft, 5),
+    "grown": _grown,
     "shards": _shards,
     "postgres": _postgres,
 }
