@@ -8,9 +8,8 @@ import sys
 import time
 from collections.abc import Callable
 
-from shop import TURN, record
-
 import raftq
+from tests.e2e.upgrades.shop import TURN, record
 
 MESSAGES = 3  # of each turn
 WAIT_S = 120
