@@ -23,9 +23,8 @@ tasks that would only wait: inserts into a queue that has a backlog get the lowe
 A job that finishes in a full store keeps only its key and its result; see ``handlers/guards/pruning``.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from copy import copy
-from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.wire.names import is_topic, prefix_of
@@ -101,9 +100,7 @@ def admission(
     (task,) = writers
     leads = f"/{prefix_of(task.queue.name)}"
     previous = state.leading_runs.get(leads, {})
-    if _is_held_back(state, task) or any(
-        _is_advancing(state, member) for member in previous.values()
-    ):
+    if _is_held_back(state, task) or _is_advancing(state, previous.values()):
         return Admission(refusal)
     if state.leading_runs and _needs_last_eighth(operation, growth):
         return Admission(refusal)
@@ -139,22 +136,28 @@ def _is_at_work(task: Task) -> bool:
     return task.is_held() or is_suspended(task.shared.optional) or is_topic(task.queue.name)
 
 
-def _is_advancing(state: State, task: Task) -> bool:
-    is_ready = state.now_ms - MAX_READY_MS < task.at <= state.now_ms
-    return task.is_held() or (is_ready and not _is_held_back(state, task))
+def _is_advancing(state: State, run: Iterable[Task]) -> bool:
+    """Return whether a task of a run is held by a worker, or is likely to be claimed soon."""
+    held_back: set[tuple[str, str]] = set()
+    for task in run:
+        if task.is_held():
+            return True
+        group = prefix_of(task.queue.name), task.shared.group
+        if group not in held_back and state.now_ms - MAX_READY_MS < task.at <= state.now_ms:
+            if not _is_held_back(state, task):
+                return True
+            held_back.add(group)
+    return False
 
 
 def _is_held_back(state: State, task: Task) -> bool:
     """Return whether a task's group is paused somewhere in its prefix, or has a debt of over ``MAX_READY_MS``."""
     prefix, group = prefix_of(task.queue.name), task.shared.group
+    if state.pauses.is_paused_in(prefix, group):
+        return True
+    names = [name for name in state.settings.limits_by_budget if prefix_of(name) == prefix]
     soon_us = (state.now_ms + MAX_READY_MS) * 1_000
-    names = chain(state.pauses.by_queue, state.settings.limits_by_budget)
-    return any(
-        state.pauses.get(name, group, is_snooze=False)
-        or state.rate_limits.empty_at_us(budgets.key_of(name, group)) > soon_us
-        for name in names
-        if prefix_of(name) == prefix
-    )
+    return budgets.latest_us(state.rate_limits, names, group) > soon_us
 
 
 def _shared_level(state: State, operation: op.Modify, level: int, writers: Sequence[Task]) -> int:

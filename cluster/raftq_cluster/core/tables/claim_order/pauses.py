@@ -29,7 +29,7 @@ def _key(queue: str, group: str | None, is_snooze: bool) -> str:
 class PauseTable:
     """All pauses and snoozes. A row stays in effect until it is removed, even if its end time has passed."""
 
-    __slots__ = ("_counts", "_ends", "by_queue", "size")
+    __slots__ = ("_counts", "_ends", "_group_counts", "by_queue", "size")
 
     def __init__(self) -> None:
         self.by_queue: dict[str, dict[str, Pause]] = {}  # queue -> key -> row
@@ -37,6 +37,8 @@ class PauseTable:
         self._ends = Deadlines()  # the end time of each row that has one, by key
         # The number of rows for each ``(prefix, is_snooze)``, to enforce the limits.
         self._counts: dict[tuple[str, bool], int] = {}
+        # The number of pauses, without snoozes, for each ``(prefix, group)``.
+        self._group_counts: dict[tuple[str, str | None], int] = {}
 
     def get(self, queue: str, group: str | None, *, is_snooze: bool) -> Pause | None:
         """Return the pause or snooze of a group. If ``group`` is None, return that of the whole queue."""
@@ -46,6 +48,10 @@ class PauseTable:
     def blocking(self, queue: str, group: str | None) -> Pause | None:
         """Like ``get``, but return the pause if there is one, and otherwise the snooze."""
         return self.get(queue, group, is_snooze=False) or self.get(queue, group, is_snooze=True)
+
+    def is_paused_in(self, prefix: str, group: str) -> bool:
+        """Return whether a group has a pause in any queue of a prefix. A snooze does not count."""
+        return (prefix, group) in self._group_counts
 
     def has_room_for(self, pause: Pause) -> bool:
         """Return whether ``put`` would stay within the limits."""
@@ -88,6 +94,9 @@ class PauseTable:
         for prefix in (_ALL_PREFIXES, prefix_of(pause.queue)):
             if count := self._counts.pop((prefix, pause.is_snooze), 0) + delta:
                 self._counts[prefix, pause.is_snooze] = count
+        key = prefix_of(pause.queue), pause.group
+        if not pause.is_snooze and (count := self._group_counts.pop(key, 0) + delta):
+            self._group_counts[key] = count
 
     def next_end_ms(self) -> int | None:
         """Return when the next pause or snooze ends, or None if none has an end time."""

@@ -1,5 +1,6 @@
 """Who may use the headroom of a full store: the leading run, and the work that shares the first half."""
 
+from cProfile import Profile
 from typing import Any
 
 import pytest
@@ -143,6 +144,43 @@ def test_run_of_group_that_is_held_back_loses_the_lead_at_once() -> None:
     hold_back(table, "100")
     table.insert(JOBS, group="other")
     assert fits(table, CONTINUE, *follow_up(table.claim_one(JOBS), "a"))
+
+
+def test_group_is_held_back_until_its_last_pause_in_the_prefix_ends() -> None:
+    table = WorkflowTable()
+    row = running(table)
+    for queue in ("/app/a", "/app/a", "/app/b", "/blog/a"):
+        table.do(op.PauseGroup(None, queue, "", True))
+    for queue in ("/app/a", "/app/b"):
+        assert not fits(table, CONTINUE, *follow_up(row, "a"))
+        table.do(op.PauseGroup(None, queue, "", False))
+    assert fits(table, CONTINUE, *follow_up(row, "a"))
+
+
+def calls_to_take_the_lead(how: str, *, members: int, holds: int) -> int:
+    """Count the calls that take the lead from a run that is held back, beside the ``holds`` of another group."""
+    table = WorkflowTable()
+    run = [op.Insert("/app/other", f"member{number}") for number in range(members)]
+    assert fits(table, CONTINUE, deleting(running(table)), *run)
+    for number in range(holds):
+        hold_back(table, "pause", "unrelated", f"/app/{number}")
+    hold_back(table, how)
+    table.insert(JOBS, group="other")
+    parts = follow_up(table.claim_one(JOBS), "a")
+    with Profile() as profile:
+        assert fits(table, CONTINUE, *parts)
+    assert leaders(table) == {"a"}
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.mark.parametrize("how", ["pause", "100"])
+def test_pauses_and_budgets_are_not_searched_for_each_task_of_the_leading_run(how: str) -> None:
+    small, large = (
+        calls_to_take_the_lead(how, members=members, holds=10)
+        - calls_to_take_the_lead(how, members=members, holds=0)
+        for members in (2, 20)
+    )
+    assert large < 2 * small
 
 
 def test_follow_up_into_a_backlog_takes_the_lead_above_the_level_of_first_entries() -> None:
