@@ -178,12 +178,16 @@ export const get = (path, query, options) => send('GET', path, { query, ...optio
 // Listings omit longer values, so that a producer cannot overload the node or the dashboard.
 export const SHORT_VALUES = { max_value_bytes: 20_000 }
 
+// When and why read() has last fallen back. Its result then lacks the shards that are down.
+export const fallback = { at: 0, reason: '' }
+
 // A consistent read, which falls back to a stale read if there is no leader or a shard is unavailable.
 export async function read(path, query = {}, options = {}) {
   try {
     if (node.hasLeader) return await get(path, query, options)
   } catch (error) {
     if (error.code !== 'unavailable') throw error
+    Object.assign(fallback, { at: Date.now(), reason: error.message })
   }
   return get(path, { ...query, consistency: 'stale' }, options)
 }

@@ -4,7 +4,7 @@
 import { html, render } from './html.js'
 import { exact, formatTime, sentence } from './format.js'
 import { empty, notice, pageHeader } from './components.js'
-import { ApiError, node, unreachable } from './api.js'
+import { ApiError, fallback, node, unreachable } from './api.js'
 import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
 import { perform } from './actions/perform.js'
 import { INTERVAL_MS, poll, yieldToBrowser } from './poll.js'
@@ -56,6 +56,7 @@ export class Page extends HTMLElement {
   actions = {} // by name, functions that get their button's value, and return an action for perform.js
   pending = new Set() // the keys of the buttons whose actions are in progress
   isDue = true // whether a snapshot must be loaded
+  gap = '' // why the data may be incomplete
   isLate = false // whether a refresh is overdue
   isSilent = false // whether it has reported that the node does not respond
   params = new URLSearchParams(location.search)
@@ -80,7 +81,7 @@ export class Page extends HTMLElement {
     const last = cache.get(href)
     this.saveToCache = () => {
       cache.delete(href)
-      cache.set(href, { cluster: this.cluster, data: this.data, loadedAt: this.loadedAt })
+      cache.set(href, { cluster: this.cluster, data: this.data, gap: this.gap, loadedAt: this.loadedAt })
       if (cache.size > MAX_CACHED) cache.delete(cache.keys().next().value)
     }
     this.inert = !last // disables the previous page's buttons
@@ -165,8 +166,12 @@ export class Page extends HTMLElement {
         render(this, html`<div class="notices">${noAccess(name)}</div>`)
         return false
       }
-      const fetches = this.isSnapshot ? this.isDue : needsFetch || this.isPolled
-      if (fetches) this.data = await this.load()
+      const fetches = this.isSnapshot ? this.isDue : needsFetch || this.isPolled || this.gap
+      if (fetches) {
+        const since = Date.now() - INTERVAL_MS // load() may use a cached response
+        this.data = await this.load()
+        this.gap = fallback.at > since ? fallback.reason : ''
+      }
       if (fetches || !this.isSnapshot) this.loadedAt = Date.now()
       this.isDue &&= !fetches
       Object.assign(this, { isCached: false, isLate: false, error: null })
@@ -185,6 +190,7 @@ export class Page extends HTMLElement {
   rerender() {
     const notices = [
       !node.hasLeader && !this.reportsLeader && outageNotice(this.cluster),
+      node.hasLeader && this.gap && notice('warning', this.gap, 'The data shown may be incomplete or stale.'),
       this.needsQueues && queueList.isTruncated && truncationNote(),
     ]
     const age = (this.isSnapshot || this.isLate) && ageNote(this.loadedAt)
