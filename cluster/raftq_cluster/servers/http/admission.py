@@ -28,7 +28,7 @@ from aiohttp import web
 
 from raftq.wire.sizes import LARGE_BYTES
 from raftq_cluster.servers.admission import AdmissionControl, RequestBody
-from raftq_cluster.servers.http.connection import connection_of
+from raftq_cluster.servers.http.connection import Connection
 from raftq_cluster.service.access.authorization import UNAUTHENTICATED
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas.tenants import Reservation
@@ -52,29 +52,32 @@ class Client:
 
     Args:
         admission: the server's admission control.
+        connection: the connection on which the request came.
         request: the request.
         service: the service with the permissions of the request's token.
         body_timeout_s: how long each MiB of the body may take to arrive.
     """
 
-    __slots__ = ("_admission", "_body_timeout_s", "_request", "service")
+    __slots__ = ("_admission", "_body_timeout_s", "_connection", "_request", "service")
 
     def __init__(
         self,
         admission: AdmissionControl,
+        connection: Connection,
         request: web.BaseRequest,
         service: ServiceApi,
         body_timeout_s: float,
     ) -> None:
         self.service = service
         self._admission = admission
+        self._connection = connection
         self._request = request
         self._body_timeout_s = body_timeout_s
 
     @property
     def response_memory(self) -> Reservation:
         """The memory reservation for a long response. The connection releases it when the request ends."""
-        return connection_of(self._request).response_memory
+        return self._connection.response_memory
 
     def check_length(self) -> None:
         """Check the request's ``Content-Length``. If it exceeds the limit, raise a ``Refusal`` (``too_large``)."""
@@ -90,10 +93,11 @@ class Client:
         """
         request = self._request
         buffer = self._new_body(may_be_large=may_be_large)
-        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+        if request.headers.get("content-encoding", "identity").lower() != "identity":
             raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
-        if request.content.is_eof():  # the common case: the body arrived with the headers
-            body = request.content.read_nowait()
+        content = request.content
+        if content.is_eof():  # the common case: the body arrived with the headers
+            body = content.read_nowait()
             buffer.check_size(len(body))
         else:
             body = await self._receive(buffer)
@@ -101,7 +105,7 @@ class Client:
         return body
 
     def _new_body(self, *, may_be_large: bool) -> RequestBody:
-        memory = connection_of(self._request).body_memory
+        memory = self._connection.body_memory
         return self._admission.new_body(self.service, memory, may_be_large=may_be_large)
 
     async def _receive(self, buffer: RequestBody) -> bytes:
@@ -146,7 +150,7 @@ def check_fetch_site(request: web.BaseRequest) -> None:
     Raises:
         Refusal: ``forbidden`` if the header is ``cross-site`` or ``same-site``.
     """
-    if request.headers.get("Sec-Fetch-Site") in _OTHER_SITES:
+    if request.headers.get("sec-fetch-site") in _OTHER_SITES:
         raise Refusal("forbidden", "another site may not use this node, which has no tokens")
 
 
@@ -156,14 +160,14 @@ def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
     ``any_host`` skips the first check. It is true with the flag ``--insecure``.
     """
     headers = request.headers
-    host = headers.get("Host", "")
+    host = headers.get("host", "")
     if not any_host and not _is_loopback(host):
         raise Refusal(
             "forbidden",
             f"this node has no tokens, and answers only to localhost, 127.0.0.1 and [::1], not to {host[:100]!r};"
             " start it with --tokens, or with --insecure if its network protects it",
         )
-    origin = headers.get("Origin")
+    origin = headers.get("origin")
     if origin is not None and origin.partition("://")[2] != host:
         raise Refusal(
             "forbidden",

@@ -10,9 +10,10 @@ import logging
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 from aiohttp import HttpVersion11, web
+from msgspec import Struct
 
 from raftq.wire.codes import CODES
 from raftq.wire.sizes import LARGE_BYTES
@@ -24,7 +25,7 @@ from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
 from raftq_cluster.servers.http.admission import Client, check_fetch_site, check_host_and_origin
 from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
-from raftq_cluster.servers.http.connection import abort_response, connection_of
+from raftq_cluster.servers.http.connection import Connection, abort_response, connection_of
 from raftq_cluster.servers.http.context import Context, Dialect, Handler, Route
 from raftq_cluster.servers.http.events import STREAMS, wants_stream
 from raftq_cluster.servers.http.listings import send_listing
@@ -55,7 +56,7 @@ _CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line 
 _NO_ROUTE_LABEL: Final = "unmatched"
 
 
-class _Endpoint(NamedTuple):
+class _Endpoint(Struct, frozen=True):
     """A route, with its metrics label and its exemptions from the usual checks."""
 
     route: Route
@@ -144,9 +145,9 @@ class Application:
             if other is not None and other.route.parameter in request.query:
                 endpoint = other
         try:
-            client = self._admit(request, endpoint)
+            client = self._admit(connection, request, endpoint)
             # HTTP/1.0 has no interim responses (RFC 9110, 10.1.1).
-            if "Expect" in request.headers and request.version >= HttpVersion11:
+            if "expect" in request.headers and request.version >= HttpVersion11:
                 await _send_continue(request, client, endpoint)
             response = await endpoint.route.handler(request, client)
         except (asyncio.CancelledError, ConnectionError):
@@ -167,7 +168,9 @@ class Application:
         context.metrics.request(endpoint.label, response.status, time.perf_counter() - started_s)
         return response
 
-    def _admit(self, request: web.BaseRequest, endpoint: _Endpoint) -> Client:
+    def _admit(
+        self, connection: Connection, request: web.BaseRequest, endpoint: _Endpoint
+    ) -> Client:
         """Check that a request may be served, and return its client.
 
         Raises:
@@ -185,8 +188,8 @@ class Application:
         service = admission.anonymous
         if not route.is_public:
             secret = "" if admission.is_open else route.secret_of(request)
-            service = admission.admit(secret, connection_of(request).assign_tenant).service
-        return Client(admission, request, service, self._context.limits.timeouts.body_s)
+            service = admission.admit(secret, connection.assign_tenant).service
+        return Client(admission, connection, request, service, self._context.limits.timeouts.body_s)
 
 
 async def _send_continue(request: web.BaseRequest, client: Client, endpoint: _Endpoint) -> None:

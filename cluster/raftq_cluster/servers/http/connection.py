@@ -95,6 +95,7 @@ class Connection(web.RequestHandler):
             server,
             loop=loop,
             keepalive_timeout=_AIOHTTP_IDLE_S,
+            tcp_keepalive=False,  # ``ConnectionLimits.admit`` enables it
             logger=_AIOHTTP_LOG,
             access_log=None,  # type: ignore[arg-type] # None disables the access log
             max_line_size=MAX_REQUEST_LINE_BYTES,

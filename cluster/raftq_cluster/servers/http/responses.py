@@ -13,7 +13,7 @@ from math import ceil
 from types import MappingProxyType
 from typing import Final
 
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion, HttpVersion11, web
 
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MEDIA_TYPE, PROBLEM_TYPE, encode
@@ -52,18 +52,9 @@ class BufferedResponse(web.StreamResponse):
         """Send the head and the body."""
         if self.keep_alive is None:
             self.keep_alive = request.keep_alive
-        version = request.version
         body = self._payload
-        connection = ""
-        # The header ``Connection`` is needed only to depart from the default of the client's HTTP version.
-        keeps_alive_by_default = version == HttpVersion11
-        if self.keep_alive != keeps_alive_by_default:
-            connection = f"Connection: {'keep-alive' if self.keep_alive else 'close'}\r\n"
-        head = (
-            f"HTTP/{version[0]}.{version[1]} {self.status} {_REASONS[self.status]}\r\n"
-            f"{self._header_lines}{connection}"
-            f"Content-Length: {len(body)}\r\nDate: {_date(int(time.time()))}\r\n\r\n"
-        ).encode()
+        start = _start_of_head(request.version, self.status, self.keep_alive, int(time.time()))
+        head = f"{start}{self._header_lines}Content-Length: {len(body)}\r\n\r\n".encode()
         if request.method == "HEAD":
             body = b""
         if len(body) > MAX_COPIED_BYTES:
@@ -157,9 +148,17 @@ def _header_lines(headers: Mapping[str, str]) -> str:
     return "".join(f"{name}: {value}\r\n" for name, value in headers.items())
 
 
-@lru_cache(maxsize=1)
-def _date(now_s: int) -> str:
-    return formatdate(now_s, usegmt=True)
+@lru_cache(maxsize=16)
+def _start_of_head(version: HttpVersion, status: int, keep_alive: bool, now_s: int) -> str:
+    """Return the status line, and the headers ``Date`` and ``Connection``."""
+    lines = (
+        f"HTTP/{version.major}.{version.minor} {status} {_REASONS[status]}\r\n"
+        f"Date: {formatdate(now_s, usegmt=True)}\r\n"
+    )
+    # The header ``Connection`` is needed only to depart from the default of the client's HTTP version.
+    if keep_alive != (version == HttpVersion11):
+        lines += f"Connection: {'keep-alive' if keep_alive else 'close'}\r\n"
+    return lines
 
 
 def retry_headers(problem: ProblemDetails) -> dict[str, str]:
