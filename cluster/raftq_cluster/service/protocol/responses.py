@@ -74,15 +74,18 @@ def task_document(
     # Assigning the fields is faster than passing keywords, which msgspec must look up (``scripts/bench jobs``).
     task = wire.Task(id=row.id, version=row.version, queue=row.queue, at=row.at)
     task.claimant = row.claimant
-    task.claimed_at = claimed_at or UNSET
     task.claims = row.claims
-    task.attempt = row.attempt
-    task.priority = row.priority
-    task.expired_leases = row.expired_leases
     task.created = row.created
     task.modified = row.modified
-    task.origin = row.origin
-    task.kind = wire.KINDS[row.kind] if row.kind else UNSET
+    if claimed_at:
+        task.claimed_at = claimed_at
+    if row.kind:
+        task.kind = wire.KINDS[row.kind]
+    if row.attempt or row.priority or row.expired_leases or row.origin:
+        task.attempt = row.attempt
+        task.priority = row.priority
+        task.expired_leases = row.expired_leases
+        task.origin = row.origin
     if row.err:  # ``error`` is a summary of ``err``, by which similar failures are grouped
         task.err = row.err
         task.error = short_form(row.err)
@@ -210,7 +213,7 @@ def checked(outcome: Outcome, index: int, type_: type[T]) -> T:
 def render_claim(index: int, outcome: Outcome) -> wire.ClaimReply:
     """Return the reply to a claim. Raises ``Refusal`` if the outcome is not a success."""
     tasks = checked(outcome, index, Claimed).tasks
-    is_gone = isinstance(outcome, ClaimReplayed) and not tasks
+    is_gone = not tasks and isinstance(outcome, ClaimReplayed)
     return wire.ClaimReply(tasks=_tasks(tasks, with_value=True), gone=True if is_gone else UNSET)
 
 
@@ -245,6 +248,10 @@ def render_modify(index: int, outcome: Outcome) -> wire.ModifyReply:
 def render_modify_and_claim(index: int, outcomes: Sequence[Outcome]) -> wire.ModifyAndClaimReply:
     """Return the reply to a modification and a claim. Raises ``Refusal`` if both have failed with the same code."""
     modified, claimed = outcomes
+    if isinstance(modified, Modified) and isinstance(claimed, Claimed):  # the usual case
+        return wire.ModifyAndClaimReply(
+            modify=render_modify(index, modified), claim=render_claim(index, claimed)
+        )
     reply = wire.ModifyAndClaimReply()
     if isinstance(claimed, (Refused, NotDone)):
         # If the modification and the claim have the same error, such as a missing leader, fail the whole request.
