@@ -17,12 +17,13 @@ IS_POSIX: Final = hasattr(os, "fork")
 _os: Final[Any] = os
 _fcntl: Final[Any] = import_module("fcntl") if IS_POSIX else None
 _MACOS_TCP_OPTIONS: Final = {"TCP_KEEPIDLE": "TCP_KEEPALIVE"}
+_UPTIME_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if IS_POSIX else 0
 _ZEROS_BYTES: Final = 1 << 20  # written at a time
 
 
 def uptime_ns() -> int:
     """Return the nanoseconds since boot, including time spent suspended. On macOS, CLOCK_MONOTONIC includes it."""
-    return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return time.clock_gettime_ns(_UPTIME_CLOCK)
 
 
 def sync(fd: int, *, metadata: bool = True) -> None:

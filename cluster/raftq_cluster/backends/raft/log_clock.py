@@ -86,7 +86,8 @@ class LogClock:
         """
         # Update the clock first. Otherwise the time since its last update would later be added on top of ``log_ms``.
         self._advance_and_slew()
-        self._log_ns = max(self._log_ns, log_ms * _NS_PER_MS)
+        if (log_ns := log_ms * _NS_PER_MS) > self._log_ns:
+            self._log_ns = log_ns
         return self._log_ns // _NS_PER_MS
 
     def ahead_of_wall_ms(self) -> int:

@@ -201,8 +201,8 @@ class RaftWrapper:
 
         The caller must have verified that the log matches the leader's up to ``index``.
         """
-        if index > self.commit_index:
-            self.commit_index = max(self.commit_index, min(index, self._log.durable_index))
+        if index > self.commit_index and (durable := self._log.durable_index) > self.commit_index:
+            self.commit_index = min(index, durable)
 
     def restore_to(self, index: int) -> None:
         """Set the applied index and the commit index to ``index``, the last entry of a loaded snapshot."""

@@ -503,8 +503,10 @@ class Engine:
         """
         if self._stop_reason:
             return
-        delay_s = max(pacing.STEP_S, self.raft.due_in_s())
-        if delay_s > RETRY_S and (self.transfer.transferee or self._forwarding.has_requests()):
+        delay_s = self.raft.due_in_s()
+        if delay_s < pacing.STEP_S:
+            delay_s = pacing.STEP_S
+        elif delay_s > RETRY_S and (self.transfer.transferee or self._forwarding.has_requests()):
             delay_s = RETRY_S
         if (notice_due_s := self.consensus.replication.notice_due_s) != NEVER_S:
             delay_s = min(delay_s, max(notice_due_s - self._monotonic(), 0.001))

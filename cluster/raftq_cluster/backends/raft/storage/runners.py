@@ -175,7 +175,7 @@ class AioSyncQueue:
     """A queue of syncs in the kernel, made by ``open``. ``descriptor`` becomes readable when a sync is complete."""
 
     def __init__(self, context: Any, calls: _AioCalls, eventfd: int) -> None:
-        self._syscall = ctypes.CDLL(None, use_errno=True).syscall
+        self._syscall = ctypes.CDLL(None).syscall
         self._context = context  # the kernel's handle of the queue
         self._calls = calls
         self.descriptor = eventfd
@@ -195,7 +195,7 @@ class AioSyncQueue:
         if calls is None or (eventfd := platforms.open_eventfd()) is None:
             return None
         context = ctypes.c_ulong(0)
-        syscall = ctypes.CDLL(None, use_errno=True).syscall
+        syscall = ctypes.CDLL(None).syscall
         if syscall(calls.io_setup, _MAX_IN_FLIGHT, ctypes.byref(context)) != 0:
             os.close(eventfd)
             return None
