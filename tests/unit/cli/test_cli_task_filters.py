@@ -16,9 +16,10 @@ from raftq_cluster.backends import task_pages
 
 @pytest.fixture
 def task_list(queue):
-    """Return a function that runs the command on a dead-letter queue in which only the last of ten tasks has failed."""
+    """Return a function that runs the command on a dead-letter queue in which only the last of ten tasks is from /a."""
     client = queue.client("me")
-    client.put_many(Insert("/a/err", "hay") for _ in range(9))
+    for task in client.put_many(Insert("/b", "hay") for _ in range(9)):
+        client.dead_letter(task, queue="/a/err")
     client.dead_letter(client.put("/a", "needle", id="x", group="acme", key="order-1"), "boom")
     return lambda options: invoke(Opened(queue), "task", "list", *options.split(), "-o", "id")
 
