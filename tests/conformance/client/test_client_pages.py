@@ -55,7 +55,7 @@ async def test_page_shrinks_when_values_exceed_response_limit(client, monkeypatc
 )
 @pytest.mark.asyncio
 async def test_page_selects_by_filter(client, filters):
-    await client.put("/a/err", "hay")
+    await client.dead_letter(await client.put("/b", "hay"), queue="/a/err")
     wanted = await client.put("/a", "needle", group="acme", key="order-1")
     await client.dead_letter(wanted, "boom")
     assert [task.id for task in (await client.page("/a/err", **filters)).tasks] == [wanted.id]
