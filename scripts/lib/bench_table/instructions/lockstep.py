@@ -71,11 +71,11 @@ class Process:
     def tell(self, command: Command, now_ns: int) -> bool:
         """Have the process carry out a command, and return whether its event loop has run."""
         try:
-            if not self._has_started:
-                self._receive()
-                self._has_started = True
+            # Its start counts as work, because it may have sent a request before its first turn.
+            is_starting = not self._has_started and self._receive()
+            self._has_started = True
             self._channel.send(_MESSAGE.pack(now_ns, command))
-            return self._receive()
+            return self._receive() or is_starting
         except (OSError, struct.error) as error:
             raise BenchmarkFailedError(f"a process has ended or hangs: {self.log()}") from error
 
