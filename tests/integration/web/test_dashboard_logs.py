@@ -76,7 +76,7 @@ def test_overview_leads_to_logged_reason_within_two_clicks(shop: Shop, queue: st
 def test_error_page_shows_the_last_attempt_that_has_logged(shop: Shop) -> None:
     shop.client.put_many([raftq.Insert(log_once.queue, {}, kind="job")])
     page = shop.open("failed.html")
-    page.locator("a[href*='log_once%2Ferr']", has_text="TimeoutError").click()
+    page.locator("a[href*='log_once&']", has_text="TimeoutError").click()
     expect(page.get_by_role("region", name="Logs")).to_contain_text(REASON)
     page.context.close()
 
@@ -91,7 +91,7 @@ def test_page_of_failed_job_says_how_to_store_logs(shop: Shop) -> None:
 def test_pages_of_failed_workflow_lead_to_log_of_its_child(shop: Shop) -> None:
     (job,) = shop.client.put_many([raftq.Insert(order.queue, {}, kind="workflow")])
     page = shop.open("failed.html")
-    page.locator("a[href*='order%2Ferr']", has_text="LookupError").click()
+    page.locator("a[href*='order&']", has_text="LookupError").click()
     logs = page.get_by_role("region", name="Logs")
     expect(logs).to_contain_text("Each child has its own log")
     for name in ("task", "record"):

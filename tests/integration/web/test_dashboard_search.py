@@ -93,8 +93,9 @@ def test_filters_put_the_exact_name_first(shop: Shop) -> None:
     for name in ("queues", "failed"):
         navigate(page, url(name))
         page.locator("main").get_by_role("searchbox").fill("/pick/f")
-        expect(page.locator("tbody tr")).to_have_count(2)
-        expect(page.locator("tbody tr").first).not_to_contain_text("/pick/f2")
+        rows = page.locator("table").first.locator("tbody tr")
+        expect(rows).to_have_count(2)
+        expect(rows.first).not_to_contain_text("/pick/f2")
 
 
 def test_events_page_shows_only_its_queue_and_says_if_nothing_matches(shop: Shop) -> None:
