@@ -37,13 +37,16 @@ from tests.support.stored_data.contents import read_contents
 
 REFUSAL = "runs a version of raftq that is more than one release older"
 FILL = """
-import sys, raftq
-from tests.support.stored_data import fill
+import os, sys, raftq
+from tests.support.stored_data import fill, shop
 
-with raftq.Client(sys.argv[1], timeout=60) as client:
-    for store in (fill.store_tasks, fill.store_limits, fill.store_docs):
-        store(client)
+shop.OUTAGE.set()
+shop.app.client = client = raftq.Client(sys.argv[1], timeout=60)
+fill.run_application()
+for store in (fill.leave_waiting, fill.store_tasks, fill.store_limits, fill.store_docs):
+    store(client)
 fill.store_sqs_queues(sys.argv[1])
+os._exit(0)  # as a crashed worker does
 """
 
 
@@ -106,7 +109,7 @@ def test_stopped_cluster_keeps_everything(tmp_path: Path, oldest: Version) -> No
         subprocess.run(command, cwd=tmp_path, env=env, timeout=COMMAND_S, check=True)
         before = read_contents(cluster["n1"].http_url)
         kinds = {name.split()[0] for name in before}
-        assert kinds >= {"task", "group", "doc", "setting", "history"}
+        assert kinds >= {"task", "group", "doc", "setting", "history", "logs", "schedule"}
         for node in cluster.nodes.values():
             assert node.stop() == 0
             node.run_with(None)

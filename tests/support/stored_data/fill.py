@@ -220,8 +220,8 @@ def change_members(client: raftq.Client, banned: str) -> None:
         client.cluster.ban_member(banned)
 
 
-def before_snapshot(client: raftq.Client, url: str) -> None:
-    change_members(client, "n2")
+def run_application() -> None:
+    """Run the jobs and workflows until each is in the state that it stands for. Some keep running."""
     worker = shop.app.worker(lease=LEASE, concurrency=16)
     threading.Thread(target=worker.run, daemon=True).start()
     run_jobs()
@@ -232,6 +232,11 @@ def before_snapshot(client: raftq.Client, url: str) -> None:
         shop.notify.enqueue("streamed").result()
     worker.stop_when_done()
     until(lambda: worker.state == "draining", "the worker has stopped claiming")
+
+
+def before_snapshot(client: raftq.Client, url: str) -> None:
+    change_members(client, "n2")
+    run_application()
     store_tasks(client)
     store_limits(client)
     if HAS_FORMAT_3:
