@@ -25,6 +25,7 @@ A job that finishes in a full store keeps only its key and its result; see ``han
 
 from collections.abc import Container, Iterable, Sequence
 from copy import copy
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq.wire.names import is_topic, prefix_of
@@ -212,5 +213,6 @@ def commit(state: State, admitted: Admission, outcome: Modified) -> None:
 
 
 def _end_lead(state: State, mark: str) -> None:
-    for member in list(state.leading_runs.get(mark, {}).values()):
+    # The applied hash covers the order of the changes, and a restored node has the members in another order.
+    for member in sorted(state.leading_runs.get(mark, {}).values(), key=attrgetter("seq")):
         contents.set_fields(state, member, leads="")

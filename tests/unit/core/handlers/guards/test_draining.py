@@ -21,6 +21,7 @@ from raftq_cluster.core.handlers.guards import draining
 from raftq_cluster.core.handlers.guards.growth import BEGIN, CONTINUE, END
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.request_header import Ceilings, StoreLimit
+from raftq_cluster.core.restore import restore
 
 EIGHTH = 100_000
 LARGE = b'"%b"' % (b"x" * 998)
@@ -109,6 +110,20 @@ def test_run_that_only_waits_loses_the_lead_to_a_write_of_the_next_level(waits_f
     assert not fits(table, CONTINUE + 1, *follow_up(row, "a"))
     assert fits(table, CONTINUE, *follow_up(row, "a"))
     assert (leaders(table), fields_of(table.task("leader")).leads) == ({"a"}, "")
+
+
+def test_restored_replica_ends_a_lead_with_the_same_applied_hash() -> None:
+    original, replica = WorkflowTable(), WorkflowTable()
+    run = [op.Insert("/app/other", id_, arrival=op.DELAY, ms=1_000) for id_ in ("late", "early")]
+    for table in (original, replica):
+        assert fits(table, CONTINUE, deleting(running(table)), *run)
+        table.accepted(changing(table.task("early"), arrival=op.DELAY))
+    replica.machine = restore(replica.machine.snapshot())  # which loads the ready task first
+    for table in (original, replica):
+        table.pass_ms(2 * draining.MAX_READY_MS)
+        assert fits(table, CONTINUE, *follow_up(running(table), "a"))
+        assert leaders(table) == {"a"}
+    assert replica.machine.applied_hash == original.machine.applied_hash
 
 
 def hold_back(table: WorkflowTable, how: str, group: str = "", prefix: str = "/app") -> None:
