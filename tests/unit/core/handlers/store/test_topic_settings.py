@@ -49,6 +49,17 @@ def test_upgrade_frees_waiting_messages_alike_on_restored_replica(setting: dict[
         assert len(each.claim(TOPIC, limit=9)) == 2
 
 
+@pytest.mark.parametrize(("rules", "claimable"), [(NEW, 3), (OLD, 1)])
+def test_import_that_empties_the_store_keeps_the_rule_in_force(rules: int, claimable: int) -> None:
+    table = with_messages(rules)
+    table.do(op.Import("replace", "file"))
+    table.do(op.Import("abandon", "file"))
+    table.configure("/shop/*", max_running=1)
+    for _ in range(3):
+        table.insert(TOPIC)
+    assert len(table.claim(TOPIC, limit=9)) == claimable
+
+
 @pytest.mark.parametrize(
     ("rules", "path", "claimable"),
     [
