@@ -135,6 +135,9 @@ CHILD_STREAMS: Final = Feature(
     "A child's output can appear in its workflow's stream.",
     ("InsertOptions.parent_step", "OptionalFields.parent_step"),
 )
+FAILS_WITHOUT_ERROR: Final = Feature(
+    3, "A worker's move to a dead-letter queue is recorded as failed, even without an error."
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -167,4 +170,5 @@ FEATURES: Final[Sequence[Feature]] = (
     PRIORITY_IN_LIMITS,
     NAMES_CAUSES,
     CHILD_STREAMS,
+    FAILS_WITHOUT_ERROR,
 )

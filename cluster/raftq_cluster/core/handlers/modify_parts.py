@@ -71,7 +71,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
-from raftq_cluster.core.rules import REMEMBERS_TOKENS
+from raftq_cluster.core.rules import FAILS_WITHOUT_ERROR, REMEMBERS_TOKENS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.functions import with_defaults
 from raftq_cluster.core.tables.indexes.job_links import BLOCKED_FROM_MS
@@ -358,7 +358,7 @@ def _report_change(
     state: State, task: Task, row: TaskRow, operation: op.Modify, options: op.ChangeOptions
 ) -> str:
     """Add a change to the effects of the log entry, and return its event's token. Call this before ``task`` changes."""
-    event = _event(task, row, operation, state.now_ms)
+    event = _event(state, task, row, operation)
     if operation.header or task.shared.optional:
         token = op.header_of(operation).token_name
         if token and (action := job_history.action_of(task, row)):
@@ -424,13 +424,13 @@ def _is_from_sequential_queue(state: State, task: Task) -> bool:
     return settings.is_sequential
 
 
-def _event(task: Task, row: TaskRow, operation: op.Modify, now_ms: int) -> Event:
+def _event(state: State, task: Task, row: TaskRow, operation: op.Modify) -> Event:
     """Return the event for a change. Call this before ``task`` is overwritten with ``row``.
 
     The kind of the event depends on the change:
 
     - A move to another queue is ``FAILED`` if it sets ``err``, ``DONE`` if the holder makes it, and otherwise
-      ``MOVED``. A holder's move to a dead-letter queue is ``FAILED`` even without ``err``.
+      ``MOVED``. From log format 3 on, a holder's move to a dead-letter queue is ``FAILED`` even without ``err``.
     - A change within a queue is ``RETRIED`` if it raises ``attempt``, ``RELEASED`` if it gives up a lease, and
       otherwise ``CHANGED``.
 
@@ -446,14 +446,15 @@ def _event(task: Task, row: TaskRow, operation: op.Modify, now_ms: int) -> Event
         if row.origin or is_failed_child:
             kind = FAILED
         elif operation.is_from(claimant) and not reason:
-            kind = FAILED if role_of(row.queue) == "dead_letter" else DONE
+            is_dead = role_of(row.queue) == "dead_letter"
+            kind = FAILED if is_dead and state.rules >= FAILS_WITHOUT_ERROR.log_format else DONE
         else:
             kind = MOVED
     elif row.attempt > task.shared.attempt:
         kind = RETRIED
     else:
         kind = RELEASED if claimant and not row.claimant else CHANGED
-    due_ms = row.at if row.at > now_ms and not row.claimant else 0
+    due_ms = row.at if row.at > state.now_ms and not row.claimant else 0
     error = row.err if kind in _WITH_ERROR else reason
     by = op.header_of(operation).by or operation.caller
     return Event(
