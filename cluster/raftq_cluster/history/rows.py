@@ -150,12 +150,25 @@ def rows_of(index: int, now_ms: int, events: Sequence[HistoryEvent]) -> list[Row
         if error:
             error = without_nul(truncated(error, MAX_FIELD_BYTES))
         key, value, result, details, is_workflow = contents
-        ended, expires = now_ms, now_ms + event.retention_ms
-        group = task.group and without_nul(task.group)
         row = Row(
-            position, ended, expires, task.queue, task.id, task.created, outcome, task.claims, event.started,
-            worker, error, key, value, result, details, group, is_workflow,
-        )  # fmt: skip
+            position=position,
+            ended=now_ms,
+            expires=now_ms + event.retention_ms,
+            queue=task.queue,
+            id=task.id,
+            created=task.created,
+            outcome=outcome,
+            claims=task.claims,
+            started=event.started,
+            worker=worker,
+            error=error,
+            key=key,
+            value=value,
+            result=result,
+            details=details,
+            task_group=without_nul(task.group),
+            is_workflow=is_workflow,
+        )
         rows.append(row)
     return rows
 
