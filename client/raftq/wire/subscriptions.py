@@ -105,8 +105,9 @@ class Subscriber(Reply, kw_only=True):
 
     ``waiting``, ``retrying`` and ``failed`` (dead-lettered) count all jobs of the queue, as a count of jobs does. They
     need ``read`` on it and on its dead-letter queue. ``health`` is the first of these that applies: ``held``;
-    ``blocked``, if it has an ``error``; ``unknown``, without counts; ``failing``; ``paused``, or snoozed; ``late``, if
-    a job has been claimable for five minutes, or for 12 seconds without a worker; ``healthy``.
+    ``blocked``, if it has an ``error``; ``unknown``, without counts; ``failing``; ``paused``, or snoozed, also if most
+    ready jobs wait for such a group or limit; ``late``, if a job has been claimable for five minutes, or for 12 seconds
+    without a worker; ``healthy``, or ``unknown`` if the topic's shard has not said what is owed.
     """
 
     queue: str

@@ -45,20 +45,25 @@ async def _topics(call: Call, service: ServiceApi, request: api.TopicsRequest) -
     names, more = cut(selected, request.limit)
     readable = await readable_names(service, names)
     topics = []
+    unsure = list[api.Subscriber]()  # those for which messages may wait
     for name in names:
         subscribers = [await _subscriber_of(service, stored) for stored in by_topic[name]]
         topic = api.TopicStatus(name=name, subscribers=subscribers)
         # With these permissions, a policy agent is asked only once.
         reader = service.with_permissions(READ, name)
-        if await _add_backlog(reader, topic):
-            await _add_owed(call, service, topic, by_topic[name])
+        has_parked = await _add_backlog(reader, topic)
+        is_known = not has_parked or await _add_owed(call, service, topic, by_topic[name])
         if name in readable:
             await _add_unrouted(call, reader, topic)
         else:  # the client learns only why its own subscribers take no copy
             own = [replace(subscriber, owed=0) for subscriber in topic.subscribers]
             topic = api.TopicStatus(name=name, subscribers=own)
         topics.append(topic)
+        unsure += [] if is_known else topic.subscribers
     await _add_health(call, service, [each for topic in topics for each in topic.subscribers])
+    for subscriber in unsure:
+        if subscriber.health == "healthy":
+            subscriber.health = "unknown"
     return index, api.TopicsReply(topics=topics, more=more)
 
 
@@ -78,43 +83,44 @@ async def _add_health(call: Call, service: ServiceApi, subscribers: list[api.Sub
     readable = await readable_names(service, [*queues, *map(dead_letter_queue, queues)])
     names = sorted(name for name in queues if {name, dead_letter_queue(name)} <= readable)
     by_name = {name: JobCounts(name=name) for name in names}
-    unserved = set[str]()
+    codes = dict[str, str]()
     for start in range(0, len(names), _MAX_COUNTED):
         request = JobCountsRequest(exact=names[start : start + _MAX_COUNTED])
         _, reply = await call(service, "job_counts", request)
         by_name.update((counts.name, counts) for counts in reply.functions)
-        unserved |= await _unserved(call, service, reply.functions)
+        codes |= await _bottleneck_codes(call, service, reply.functions)
     for subscriber in subscribers:
         if counts := by_name.get(subscriber.queue):
             subscriber.waiting, subscriber.retrying = counts.waiting, counts.retrying
             subscriber.failed = counts.failed
-            subscriber.health = _health_of(counts, service.now_ms(), unserved)
+            subscriber.health = _health_of(counts, service.now_ms(), codes.get(counts.name, ""))
         if subscriber.held_until or subscriber.error:
             subscriber.health = "held" if subscriber.held_until else "blocked"
 
 
-async def _unserved(call: Call, service: ServiceApi, functions: list[JobCounts]) -> set[str]:
-    """Return the functions whose jobs have waited for a while because they have no worker."""
-    names = [each.name for each in functions if _claimable_ms(each, service.now_ms()) > UNSERVED_MS]
+async def _bottleneck_codes(
+    call: Call, service: ServiceApi, functions: list[JobCounts]
+) -> dict[str, str]:
+    """Return why the jobs wait, for each function with a job that has been ready for a while."""
+    since_ms = service.now_ms() - UNSERVED_MS
+    queues = [each.queue for each in functions if each.queue]
+    names = [queue.name for queue in queues if 0 < (queue.oldest_ready_at or 0) < since_ms]
     if names:
         with suppress(Refusal):  # this verb asks all shards, and one may be down
             request = BottlenecksRequest(exact=names, limit=len(names))
             _, reply = await call(service, "bottlenecks", request)
-            return {each.name for each in reply.bottlenecks if each.code == "no_worker"}
-    return set()
+            return {each.name: each.code for each in reply.bottlenecks}
+    return {}
 
 
-def _claimable_ms(counts: JobCounts, now_ms: int) -> int:
-    return now_ms - ((counts.queue and counts.queue.claimable_since) or now_ms)
-
-
-def _health_of(counts: JobCounts, now_ms: int, unserved: set[str]) -> api.Health:
+def _health_of(counts: JobCounts, now_ms: int, code: str) -> api.Health:
     queue = counts.queue
     if counts.retrying or counts.failed:
         return "failing"
-    if queue and (queue.paused or queue.snoozed_until):
+    if code in ("paused", "snoozed") or (queue and (queue.paused or queue.snoozed_until)):
         return "paused"
-    is_late = counts.name in unserved or _claimable_ms(counts, now_ms) > LATE_MS
+    claimable_ms = now_ms - ((queue and queue.claimable_since) or now_ms)
+    is_late = claimable_ms > (UNSERVED_MS if code == "no_worker" else LATE_MS)
     return "late" if is_late else "healthy"
 
 
@@ -132,19 +138,22 @@ async def _add_backlog(service: ServiceApi, topic: api.TopicStatus) -> bool:
 
 async def _add_owed(
     call: Call, service: ServiceApi, topic: api.TopicStatus, subscriptions: list[Subscription]
-) -> None:
+) -> bool:
+    """Add what is owed to each subscriber, and return whether that could be found out."""
     if service.shards is not None:  # only the topic's own shard knows why it would refuse a copy
         verb = AsyncVerb("topics", partial(_topics, call), Forward(by_path="path"))
         with suppress(Refusal):  # a node of raftq 0.2 accepts this verb from no other shard
             _, reply = await service.shards.ask(service, verb, api.TopicsRequest(path=topic.name))
             for found in [found for found in reply.topics if found.name == topic.name]:
                 topic.subscribers, topic.missing = found.subscribers, found.missing
-        return
+                return True
+        return False
     owed = await owed_copies(service, topic.name, subscriptions)
     topic.missing = [queue for queue in owed if not owed[queue].is_subscribed]
     for subscriber in topic.subscribers:
         if subscriber.queue in owed:
             subscriber.owed, subscriber.error, _ = owed[subscriber.queue]
+    return True
 
 
 async def _add_unrouted(call: Call, service: ServiceApi, topic: api.TopicStatus) -> None:

@@ -17,6 +17,7 @@ from raftq.testing import ManualClock
 from raftq.wire.membership import MovePrefixRequest
 from raftq_cluster.apis.diagnostics.thresholds import UNSERVED_MS
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.shards import server as shard_server
 
 pytestmark = pytest.mark.asyncio
 PAID = "/shop/raftq-topics/paid"
@@ -141,6 +142,29 @@ async def test_topics_call_no_subscriber_healthy_whose_jobs_wait_without_a_worke
         await received(service, MAIL)
         (topic,) = (await ask(service, "topics")).topics
         assert topic.subscribers[0].health == "healthy"
+
+
+async def test_topics_call_subscriber_paused_whose_jobs_wait_in_a_paused_group():
+    async with apart_from_subscriptions() as service:
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        await ask(service, "pause_group", queue=MAIL, group="acme")
+        await ask(service, "modify", inserts=[{"queue": PAID, "group": "acme"}])
+        await asyncio.sleep(UNSERVED_MS / 1_000 + 2)
+        (topic,) = (await ask(service, "topics")).topics
+        assert topic.subscribers[0].health == "paused"
+
+
+async def test_topics_call_no_subscriber_healthy_if_its_shard_cannot_say_what_is_owed(monkeypatch):
+    async with apart_from_subscriptions() as service:
+        await ask(service, "subscribe", topic=PAID, queue=MAIL)
+        await ask(service, "configure", pattern=MAIL, max_tasks=1)
+        await publish(service, 1, 2)
+        await listed_when(service, lambda topic: topic.subscribers[0].owed)
+        # As in a shard of 0.2.0.
+        monkeypatch.setattr(shard_server, "is_forwarded", lambda verb: verb.name != "topics")
+        (topic,) = (await ask(service, "topics")).topics
+        assert topic.backlog
+        assert topic.subscribers[0].health == "unknown"
 
 
 async def test_reason_of_a_parked_message_names_no_failure():
