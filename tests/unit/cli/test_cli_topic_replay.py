@@ -1,10 +1,15 @@
 """``raftq topics replay``."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
+from tests.support.in_process.node import ManualClock, listening, running, text_server
 
-from raftq import Insert
+from raftq import AsyncClient, Insert
 from raftq.cli.error_messages import ERROR, NOTHING, OK, USAGE
+from raftq.cli.invocation import open_client
 
 PAID, MAIL, POINTS = "/shop/raftq-topics/paid", "/mail/receipt", "/loyalty/points"
 
@@ -91,3 +96,19 @@ def test_replay_refuses_queue_that_does_not_subscribe(queue, client):
     publish(client, 1)
     ran = invoke(Opened(queue), "topics", "replay", PAID, "/mail/typo", "--since", "1h", "--yes")
     assert (ran.code, "raftq topics subscribe" in ran.err) == (USAGE, True)
+
+
+@pytest.mark.asyncio
+@pytest.mark.real_time
+async def test_replay_works_with_a_timeout():
+    """With ``--timeout``, the command's client begins each call outside its event loop."""
+    async with running(ManualClock()) as node, listening(text_server(node.authenticator)) as text:
+        url = "raftq://{}:{}".format(*text.address)
+        async with AsyncClient(url) as client:
+            await client.subscriptions.add(PAID, MAIL)
+            await client.put(PAID, 1)
+            assert await client.claim(MAIL, wait=30)
+        words = "topics", "replay", PAID, MAIL, "--since", "1h", "--yes", "--url", url
+        real = SimpleNamespace(connect=open_client)
+        ran = await asyncio.to_thread(invoke, real, *words, "--timeout", "30s")
+    assert (ran.code, ran.err) == (OK, f"1 message replayed to {MAIL}\n")

@@ -162,7 +162,7 @@ class _Replay:
             for start in range(0, len(messages), _CONCURRENCY):
                 progress.update(f"{start:,} of {len(messages):,} messages so far")
                 some = messages[start : start + _CONCURRENCY]
-                bridge_of(self._client).call(partial(self._send_together, some))
+                bridge_of(self._client).run(partial(self._send_together, some))
 
     async def _send_together(self, messages: "Sequence[_Message]", client: "AsyncClient") -> None:
         import asyncio
