@@ -92,7 +92,7 @@ OWNER_REMOVES_MEMBER: Final = Feature(
 CLAIMS_FREE_DOCS: Final = Feature(3, "A claim of docs can have if_free.", ("ClaimFreeDocs",))
 FULL_STORE_DRAINS: Final = Feature(
     3,
-    "A full store always finishes the work that it has accepted.",
+    "A full store keeps room to finish the work that it has accepted.",
     ("OptionalFields.leads", "OptionalFields.pruned"),
 )
 GUARDS_MESSAGES: Final = Feature(3, "Editing a topic's message needs the permission delete.")
