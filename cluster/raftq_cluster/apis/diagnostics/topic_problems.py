@@ -19,6 +19,7 @@ from raftq_cluster.apis.diagnostics.waiting_reasons import is_on_hold, seen_at
 from raftq_cluster.apis.owed_copies import Owed, owed_copies
 from raftq_cluster.apis.subscriptions import readable_subscriptions
 from raftq_cluster.backends.status import Status
+from raftq_cluster.core.field_types import FROM_STUB
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import Docs, Failures, TopicNames
 from raftq_cluster.core.rules import TOPICS
@@ -200,7 +201,12 @@ async def _removed_functions(
         query = Docs(app + FUNCTIONS_SUFFIX, (), None, "", "", _MAX_FUNCTIONS, omit_values=False)
         with suppress(Refusal):  # the token may not read the records
             docs = await read(service, query)
-            pools = {f"{app}/{doc.key}": function_of(doc.value).pool for doc in docs}
-            active = {pool for queue, pool in pools.items() if queue in served}
+            records = {f"{app}/{doc.key}": function_of(doc.value) for doc in docs}
+            # A stub is in no pool, because another program runs its jobs.
+            pools = {
+                queue: None if record.source == FROM_STUB else record.pool
+                for queue, record in records.items()
+            }
+            active = {pool for queue, pool in pools.items() if queue in served} - {None}
             removed.update(queue for queue in by_app[app] if pools.get(queue, "") in active)
     return removed

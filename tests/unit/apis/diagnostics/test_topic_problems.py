@@ -11,6 +11,7 @@ from raftq_cluster.apis.diagnostics.thresholds import LATE_MS, UNSERVED_MS
 
 pytestmark = pytest.mark.asyncio
 UNSUBSCRIBE = f"raftq topics unsubscribe {PAID} {MAIL}"
+STUB = {"external": True}
 
 
 @pytest_asyncio.fixture
@@ -61,11 +62,21 @@ async def test_topic_problems_report_backlog_of_abandoned_subscriber(node):
 
 
 @pytest.mark.parametrize(
-    ("polled", "is_reported"),
-    [("/mail/other", True), (MAIL, False), ("/mail/gpu", False), ("/sms/other", False)],
+    ("receipt", "polled", "is_reported"),
+    [
+        ({}, "/mail/other", True),
+        ({}, MAIL, False),
+        ({}, "/mail/gpu", False),
+        ({}, "/sms/other", False),
+        ({}, "/mail/stub", False),
+        (STUB, "/mail/other", False),
+        (STUB, "/mail/stub", False),
+    ],
 )
-async def test_topic_problems_report_function_that_running_workers_lack(node, polled, is_reported):
-    records = {"receipt": {}, "other": {}, "gpu": {"pool": "gpu"}}
+async def test_topic_problems_report_function_that_running_workers_lack(
+    node, receipt, polled, is_reported
+):
+    records = {"receipt": receipt, "other": {}, "gpu": {"pool": "gpu"}, "stub": STUB}
     docs = [
         {"namespace": "/mail/raftq-functions", "key": name, "value": record}
         for name, record in records.items()
