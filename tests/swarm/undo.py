@@ -98,7 +98,8 @@ class UndoChecker:
             return
         machine = self._machine
         undo_ms = machine.settings.resolve(work_queue_of(old.queue)).undo_ms or 0
-        require(row.at >= machine.now_ms + undo_ms, "a cancelled task is kept too briefly", row)
+        is_kept = old.kind == WORKFLOW or row.at >= machine.now_ms + undo_ms
+        require(is_kept, "a cancelled task is kept too briefly", row)
         can_run = may_return and not old.after and not old.queue.endswith("/err")
         require(bool(fields.was_due) == bool(can_run), "was_due is wrong", old, row)
         if can_run:

@@ -41,6 +41,8 @@ def prepared(state: State, old: TaskRow, ended: TaskRow) -> TaskRow:
     """Prepare a cancelled task for an undo. ``ended`` is its row in the done queue, and ``old`` the one before."""
     if state.rules < UNDO.log_format or reason_code_of(ended.optional) not in _ON_REQUEST:
         return ended
+    if old.kind == WORKFLOW:  # it cannot be restored, and holds its key for as long as it is kept
+        return ended
     undo_ms = state.settings.resolve(work_queue_of(old.queue)).undo_ms or 0
     ended = ended._replace(at=max(ended.at, state.now_ms + undo_ms))
     if not is_undoable(old):

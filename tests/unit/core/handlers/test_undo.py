@@ -134,6 +134,12 @@ def test_cancellation_keeps_task_at_least_for_undo_ms(table, queue, undo_ms, kep
     assert cancel(table, "a").at == table.now_ms + kept_ms
 
 
+def test_undo_ms_does_not_prolong_cancelled_workflow_which_holds_its_key(table):
+    table.configure("/a", undo_ms=DAY_MS)
+    table.insert("/a", "a", kind=WORKFLOW, optional=OptionalFields(key="k", keep_ms=5_000))
+    assert cancel(table, "a").at == table.now_ms + 5_000
+
+
 def test_kept_deletion_needs_permission_delete_and_allows_nothing_else(table):
     table.insert("/a", "a")
     may_change, may_delete = [(("/a", READ | permission),) for permission in (CHANGE, DELETE)]
