@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from tests.support.client.workers import serving
-from tests.support.waiting import until
 
 import raftq
 from raftq.errors import InvalidRequest
@@ -283,26 +282,29 @@ def test_machine_is_not_used_if_its_last_entry_was_refused(app, jobs, log):
     assert handle.result() == 4
 
 
-@pytest.mark.asyncio
-@pytest.mark.real_time
 @pytest.mark.parametrize("limit", ["KEEP_S", "MAX_BYTES", None])
-async def test_cached_body_is_closed_at_a_limit_or_with_its_worker(app, log, monkeypatch, limit):
+def test_cached_body_is_closed_at_a_limit_or_with_its_worker(app, jobs, log, monkeypatch, limit):
+    monkeypatch.setattr(replay_cache, "lend", lambda *_: None)  # the worker keeps its own cache
+    child = app.job(double)
     if limit:
         monkeypatch.setattr(replay_cache, limit, 0)
 
+    @app.job
+    async def look() -> None:
+        log.append("looked")
+
     @app.workflow
     def order(flow) -> None:
-        flow.receive("paid")
+        flow.map(child, range(ITEMS))
+        flow.enqueue(look.options(delay="1s"))
         try:
-            flow.receive("packed")
+            flow.receive("approval")
         finally:
             log.append("closed")
 
-    with MemoryQueue().client() as app.client:
-        async with serving(app.worker()):
-            await (await order.aenqueue()).asend("paid", wait="1m")
-            await until(lambda: bool(log) == bool(limit))
-    assert log == ["closed"]
+    order.enqueue()
+    jobs.advance("2s")
+    assert log == (["closed", "looked"] if limit else ["looked", "closed"])
 
 
 @pytest.mark.usefixtures("caching")
