@@ -1,6 +1,7 @@
 """Concurrent enqueues share requests, keep their order, and do not fail because of each other."""
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -428,6 +429,33 @@ async def test_aenqueue_overtakes_stuck_call_after_half_of_timeout(shop):
     await asyncio.gather(*shop.start([1, 2]))
     assert not stuck.done()
     assert await kinds([stuck]) == ["ConnectionLost"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["text", "http with tokens"], indirect=True)
+async def test_aenqueue_reports_true_outcomes_under_random_faults(shop):
+    faults = [take_a_second, refuse_connection, lose_request, lose_reply]
+    faults = [*faults * 4, never_connect, stay_silent, fail_after_applying]
+
+    async def fail_at_random(send: Send, timeout_s: float) -> Any:
+        return await random.choice(faults)(send, timeout_s)
+
+    shop.fault, bad = fail_at_random, shop.job.options(priority=10**30)
+
+    async def call(number: int) -> Any:
+        await asyncio.sleep(random.uniform(0, 5 * TIMEOUT_S))
+        async with asyncio.timeout(random.random() if number % 7 == 0 else None):
+            return await (bad if number % 11 == 0 else shop.job).aenqueue(number)
+
+    found = await kinds(map(call, range(100)))
+    stored = await shop.stored()
+    unknown = ("OutcomeUnknown", "InternalError", "TimeoutError")
+    assert len(stored) == len(set(stored))
+    assert sorted(n for n in stored if found[n] not in unknown) == [
+        n for n, kind in enumerate(found) if kind == "Job"
+    ]
+    assert {"Job", "InvalidRequest"} <= set(found)
+    assert max(map(len, shop.requests)) > 2
 
 
 # --- cancellation and shutdown -------------------------------------------------------------------
