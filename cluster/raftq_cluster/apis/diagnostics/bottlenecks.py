@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq.safe_text.command_line import command_line
-from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, BudgetUse, Reason
+from raftq.wire.diagnosis import Bottleneck, BottlenecksRequest, BudgetUse, Reason, ReasonCode
 from raftq.wire.durations import format_duration
 from raftq.wire.events import RATE_WINDOW_S
 from raftq.wire.names import is_topic, role_of
@@ -95,9 +95,31 @@ class _Finder:
             do=reason.do,
             retries=_retry_policy(settings),
             order="" if limit else (queues[0].order if queues else settings.order or RANDOM),
+            holds=self._holds(name, settings, queues),
             budgets=limit.settings.budget_names if limit else [],
             budget=_use_of(limit, self._now_ms) if limit else None,
         )
+
+    def _holds(
+        self, name: str, settings: SettingsRow, queues: Sequence[QueueStats]
+    ) -> dict[str, ReasonCode]:
+        """Return whether a whole queue and its limit are paused or snoozed. A pause hides a snooze."""
+        holds: dict[str, ReasonCode] = {}
+        limit = self.limits.get(name) or self.limits.get(self._uses.get(name, ""))
+        own = next((queue for queue in queues if queue.name == name), None)
+        if own and own.snoozed_until:
+            holds[name] = "snoozed"
+        if limit:
+            shared = limit.settings.pattern
+            waits = [queue.limit_wait for queue in queues]
+            if limit.settings.paused:
+                holds[shared] = "paused"
+            elif any(wait and wait.pause and wait.limit == shared for wait in waits):
+                holds[shared] = "snoozed"
+        # A pattern does not pause a limit, but only the tasks that it has itself.
+        if settings.paused and (own or name not in self.limits):
+            holds[name] = "paused"
+        return holds
 
     async def _of_limit(
         self, limit: SettingsRow, waiting: Sequence[QueueStats], readable: Sequence[str]

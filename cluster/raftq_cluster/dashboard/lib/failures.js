@@ -22,9 +22,9 @@ export function titleOf(group) {
   return type ? { type, message } : { type: message || NO_MESSAGE, message: '' }
 }
 
-// Whether a task belongs to a group. One that was moved without an error has no origin.
-export const belongsTo = ({ queue, origin, error }) => (task) =>
-  task.queue === queue && [origin, ''].includes(task.origin) && (task.error ?? NO_MESSAGE) === error
+// The group of a task that has failed with an error.
+export const groupOf = async (task) => (await failures(task.queue))
+  .find((group) => ['queue', 'origin', 'error'].every((name) => group[name] === task[name]))
 
 // The permissions required to retry and to delete a group's tasks.
 export const requeuePermissions = ({ queue, origin }) => `delete:${queue} insert:${origin}`

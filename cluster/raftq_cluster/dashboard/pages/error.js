@@ -6,7 +6,7 @@ import { moveTasks, removeTasks, requeueTasks } from '../lib/actions/bulk.js'
 import '../lib/tasks/traceback.js'
 import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
-import { belongsTo, deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
+import { deletePermissions, requeuePermissions, titleOf } from '../lib/failures.js'
 import { failedPage, taskPage } from '../lib/navigation/routes.js'
 import { attemptsOfTask, lastLogged, logsSection } from '../lib/tasks/logs.js'
 import { Page } from '../lib/page.js'
@@ -54,9 +54,9 @@ class ErrorPage extends Page {
     const { failure: group } = why
     // A different error matched as a substring.
     if (group.error !== error) throw new ApiError({ code: 'task_not_found' })
-    const { tasks: found } = await read('/v1/tasks',
-      { queue: group.queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
-    const list = found.filter(belongsTo(group)) // one may have been requeued meanwhile
+    // One of the examples may have been requeued meanwhile.
+    const { tasks: list } = await read('/v1/tasks',
+      { queue: group.queue, origin: group.origin, error, id: group.examples, ...SHORT_VALUES }, { isExact: true })
     const [newest] = list.sort((a, b) => b.modified - a.modified)
     return { group, why, list, attempts: newest?.kind && await attemptsOfTask(newest) }
   }

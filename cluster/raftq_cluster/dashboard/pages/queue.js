@@ -277,8 +277,7 @@ class Queue extends Page {
     const { name } = this
     const [user, kind, setting] = why.budget ? ['Limit', 'budget', 'Budgets'] : ['Queue', 'limit', 'Uses']
     const requires = `admin:${name}`
-    // The node advises this command during a pause or a snooze of the whole limit.
-    const hold = why.do.endsWith(line('raftq queues resume', [name])) && why.code
+    const hold = why.holds[name]
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
@@ -287,7 +286,7 @@ class Queue extends Page {
           <b>${count(why.running)} running, ${count(why.ready)} waiting</b>.
           ${throughput(why)} Why not faster: ${waitReason(why)}`,
         actions: [
-          !why.budget && this.pauseButtons(hold === 'paused' || !!ownSettings(name, settings).paused, hold === 'snoozed'),
+          !why.budget && this.pauseButtons(hold === 'paused', hold === 'snoozed'),
           button('editSettings', 'Settings', { requires }),
         ],
       })}

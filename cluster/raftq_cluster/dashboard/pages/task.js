@@ -14,7 +14,7 @@ import '../lib/tasks/traceback.js'
 import '../lib/tasks/timeline.js'
 import { get, read } from '../lib/api.js'
 import { canReadAll, now } from '../lib/cluster.js'
-import { belongsTo, failures } from '../lib/failures.js'
+import { groupOf } from '../lib/failures.js'
 import { describeEvent, queueOfEvent, tokensOf } from '../lib/events.js'
 import { dependencyGraph } from '../lib/tasks/dependencies.js'
 import { baseQueue, hasEnded, isSchedules } from '../lib/model.js'
@@ -58,7 +58,7 @@ const errorSection = (task, similar, isRaw) => {
       ${traceback && html`<rq-traceback></rq-traceback>`}
       ${similar && similar.tasks > 1 && html`<p class="similar">${icon('failed')}
         <span>${exact(similar.tasks - 1)} more with this error since ${formatTime(similar.first, now())}.</span>
-        <a href="${errorPage(similar.queue, similar.error)}">View all</a></p>`}
+        <a href="${errorPage(similar.origin, similar.error)}">View all</a></p>`}
     </section>`
 }
 
@@ -261,8 +261,7 @@ class Task extends Page {
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
-    const similar = state === 'failed' && !task.cancelled
-      && (await failures(task.queue)).find((group) => belongsTo(group)(task))
+    const similar = state === 'failed' && !task.cancelled && await groupOf(task)
     const isJob = !!(task.kind || task.key || task.after_needs)
     const workflow = task.kind === 'workflow' && await this.workflowOf(task, state)
     const attempts = await this.attemptsOf(task)

@@ -513,6 +513,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "do": "to raise the limit: raftq queues set /mail/smtp --rate NUMBER/s",
                     "retries": "",
                     "order": "random",
+                    "holds": {},
                     "budgets": [],
                     "budget": None,
                 }

@@ -76,6 +76,24 @@ async def test_bottlenecks_say_who_follows_the_retry_policy_of_a_queue(node: Nod
     assert second.retries == ""
 
 
+async def test_bottlenecks_name_the_holds_of_a_queue_and_its_limit(node: Node) -> None:
+    async def holds() -> list[dict[str, str]]:
+        reply = await ask(node.service, "bottlenecks", exact=["/m/a", "/m/api", "/m/empty"])
+        return [row.holds for row in reply.bottlenecks]
+
+    await node.share()
+    await node.service.run([configure("/m/empty", uses="/m/api")])
+    await node.snooze(1_000, "queue")
+    assert await holds() == [{"/m/a": "snoozed"}, {}, {}]
+    node.backend.clock_ms += 2_000
+    await node.snooze(HOUR_MS)
+    assert (await holds())[:2] == [{"/m/api": "snoozed"}] * 2
+    await node.service.run([configure("/m/*", paused=True)])
+    assert (await holds())[:2] == [{"/m/a": "paused", "/m/api": "snoozed"}, {"/m/api": "snoozed"}]
+    await node.share(paused=True)
+    assert (await holds())[1:] == [{"/m/api": "paused"}, {"/m/api": "paused", "/m/empty": "paused"}]
+
+
 async def test_bottlenecks_give_the_order_of_an_empty_queue(node: Node) -> None:
     await node.service.run([configure("/m/c", order="fifo")])
     reply = await ask(node.service, "bottlenecks", exact=["/m/a", "/m/c", "/m/d"])

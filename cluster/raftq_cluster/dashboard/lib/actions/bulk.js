@@ -5,7 +5,8 @@ import { exact, line, sentence, shellQuote, tasks } from '../format.js'
 import { byUser, get, preview, read, refusal } from '../api.js'
 import { CANARY_SIZE, canaryOf } from './canary.js'
 import { destinationField, destinationIn, textIn } from './fields.js'
-import { baseQueue, hasEnded, settingOf } from '../model.js'
+import { bottlenecksOf } from '../limits.js'
+import { baseQueue, hasEnded } from '../model.js'
 import { createToast } from './toast.js'
 import { isChanged } from './verbs.js'
 
@@ -112,13 +113,9 @@ const scopeOf = ([{ group, search }]) => joined(
 
 // Names the paused queues and limits that would hold requeued tasks.
 async function pausesOf({ sample }) {
-  const { settings } = await read('/v1/settings')
   const queues = sample.map(({ queue, origin }) => origin || baseQueue(queue))
-  const limits = queues.map((name) => settingOf(name, 'uses', settings)?.value)
-  const paused = new Set([
-    ...queues.filter((name) => settingOf(name, 'paused', settings)?.value),
-    ...settings.filter((each) => each.paused && limits.includes(each.pattern)).map(({ pattern }) => pattern),
-  ])
+  const answers = queues.length ? await bottlenecksOf([...new Set(queues)]) : []
+  const paused = new Set(answers.flatMap(({ holds }) => Object.keys(holds).filter((name) => holds[name] === 'paused')))
   return joined(...[...paused].map((name) => `${name} is paused: its tasks will not run until it is resumed.`))
 }
 
