@@ -5,6 +5,8 @@ import json
 from tests.support.client.raftq_command import Opened, invoke
 from tests.support.client.recording_client import RecordingClient
 
+from raftq.client.sync_client import SubscriptionsApi
+from raftq.errors import InvalidRequest
 from raftq.wire.subscriptions import Subscriber, TopicsReply, TopicStatus
 
 PAID = "/shop/raftq-topics/paid"
@@ -20,6 +22,20 @@ def test_topics_subscribe_and_unsubscribe_say_what_has_changed(queue):
     assert (topic["name"], topic["subscribers"][0]["queue"]) == (PAID, "/mail/receipt")
     assert "no longer" in run("unsubscribe", PAID, "/mail/receipt").err
     assert "was not" in run("unsubscribe", PAID, "/mail/receipt").err
+
+
+def test_topics_unsubscribe_works_with_node_that_knows_no_holds(queue, monkeypatch):
+    delete = SubscriptionsApi.delete
+
+    def delete_as_in_0_2(self, topic, subscriber, *, drop_messages=False):
+        if drop_messages:
+            raise InvalidRequest("Object contains unknown field `drop_messages`")
+        return delete(self, topic, subscriber)
+
+    monkeypatch.setattr(SubscriptionsApi, "delete", delete_as_in_0_2)
+    invoke(Opened(queue), "topics", "subscribe", PAID, "/mail/receipt")
+    result = invoke(Opened(queue), "topics", "unsubscribe", PAID, "/mail/receipt")
+    assert "no longer subscribed" in result.err
 
 
 def test_topics_marks_each_subscriber_that_is_not_healthy(queue):

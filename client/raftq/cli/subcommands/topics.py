@@ -116,6 +116,14 @@ def unsubscribe(invocation: Invocation, /, topic: str, queue: str) -> None:
 
     It gets none of the messages that still wait for it. A worker whose function has on=TOPIC subscribes it again.
     """
+    from raftq.errors import InvalidRequest
+
     with invocation.client() as client:
-        existed = client.subscriptions.delete(topic, queue, drop_messages=True)
+        try:
+            existed = client.subscriptions.delete(topic, queue, drop_messages=True)
+        except InvalidRequest as error:
+            # A node of 0.2.0 does not know the field, and always drops the messages.
+            if "unknown field `drop_messages`" not in error.detail:
+                raise
+            existed = client.subscriptions.delete(topic, queue)
     invocation.say(f"{queue} {'is no longer' if existed else 'was not'} subscribed to {topic}")
