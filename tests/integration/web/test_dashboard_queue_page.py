@@ -66,6 +66,15 @@ def test_requeue_applies_the_filter_of_the_queue_page(shop: Shop, page: Page) ->
     assert [task.err for task in shop.client.tasks("/sift/f/err")] == ["Host"]
 
 
+def test_requeue_applies_a_filter_within_a_group(shop: Shop, page: Page) -> None:
+    shop.client.put_many(Insert("/both/f/err", 1, err="Disk", group=group) for group in "ab")
+    navigate(page, "queue.html?name=/both/f&state=failed&group=a")
+    page.get_by_role("searchbox").fill("Disk")
+    expect(press(page, "Requeue 1 shown")).to_contain_text("only to the group a")
+    confirm(page, "1 task requeued")
+    assert [task.group for task in shop.client.tasks("/both/f/err")] == ["b"]
+
+
 def test_rollout_names_a_pause_and_follows_a_handover(shop: Shop, page: Page) -> None:
     client = shop.client
     tasks = client.put_many([Insert("/mix/f", 1)] * 12)

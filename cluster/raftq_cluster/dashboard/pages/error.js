@@ -54,9 +54,9 @@ class ErrorPage extends Page {
     const { failure: group } = why
     // A different error matched as a substring.
     if (group.error !== error) throw new ApiError({ code: 'task_not_found' })
-    // One of the examples may have been requeued meanwhile.
-    const { tasks: list } = await read('/v1/tasks',
-      { queue: group.queue, origin: group.origin, error, id: group.examples, ...SHORT_VALUES }, { isExact: true })
+    const { tasks: found } = await read('/v1/tasks',
+      { queue: group.queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
+    const list = found.filter(({ modified }) => modified <= group.last) // one may have been requeued meanwhile
     const [newest] = list.sort((a, b) => b.modified - a.modified)
     return { group, why, list, attempts: newest?.kind && await attemptsOfTask(newest) }
   }

@@ -58,7 +58,8 @@ const deleteTasks = (send, each, options) => pagesOf(send, '/v1/delete-tasks', {
 
 // Some tasks of a selection, for the texts of a dialog.
 const sampleOf = async (each) => (await read('/v1/tasks',
-  { ...filterOf(each), id: each.ids, state: each.state, limit: CANARY_SIZE, omit_values: true })).tasks
+  { ...(each.ids ? { id: each.ids } : filterOf(each)), state: each.state, limit: CANARY_SIZE, omit_values: true }
+)).tasks
 
 const joined = (...texts) => texts.filter(Boolean).join(' ')
 
