@@ -56,7 +56,7 @@ class ErrorPage extends Page {
     if (group.error !== error) throw new ApiError({ code: 'task_not_found' })
     const { tasks: found } = await read('/v1/tasks',
       { queue: group.queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
-    const list = found.filter(({ modified }) => modified <= group.last) // one may have been requeued meanwhile
+    const list = found.filter((task) => task.queue === group.queue) // one may have been requeued meanwhile
     const [newest] = list.sort((a, b) => b.modified - a.modified)
     return { group, why, list, attempts: newest?.kind && await attemptsOfTask(newest) }
   }
