@@ -85,6 +85,9 @@ def test_filters_put_the_exact_name_first(shop: Shop) -> None:
     expect(keys.first).to_have_text("order-17")
     navigate(page, url("history", key="order-17"))
     expect(keys).to_have_text(["order-17"])
+    page.route(lambda address: "exact_key" in address, lambda route: route.abort())  # as in 0.2.0
+    navigate(page, url("history", key="order-171"))
+    expect(keys).to_have_text(["order-171"])
     shop.client.put_many(Insert("/keyed/f", key=f"k-1{n}") for n in [*range(51), ""])
     navigate(page, url("queue", name="/keyed/f"))
     page.locator("main").get_by_role("searchbox").fill("k-1")

@@ -8,6 +8,7 @@ import { deletePermissions, failures, MAX_GROUPS, requeuePermissions, titleOf } 
 import { exactFirst } from '../lib/matching.js'
 import { errorPage, failedPage, queuePage } from '../lib/navigation/routes.js'
 import { Page } from '../lib/page.js'
+import { isTopic } from '../lib/topics.js'
 
 const NEW_MS = 3_600_000
 const MAX_ROWS = 50
@@ -88,7 +89,8 @@ class Failed extends Page {
 
   async load() {
     const [groups, retried] = await Promise.all([failures('', false, this.group), failures('', true, this.group)])
-    return { groups, retried }
+    // A message that waits for a subscriber has not failed.
+    return { groups, retried: retried.filter(({ queue }) => !isTopic(queue)) }
   }
 
   urlOfGroup(group) { return failedPage({ group }) }

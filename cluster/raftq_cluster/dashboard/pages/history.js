@@ -67,9 +67,9 @@ const FLAGS = {
 // The search is useful without them: their list needs a leader, and not every text can be a key.
 async function liveWorkflows({ key, text, path, group }) {
   if (!key && !text) return []
-  const query = key ? { exact_key: key } : { key_prefix: text }
-  const { workflows } = await listWorkflows({ ...query, path, group }, MAX_ROWS).catch(() => ({ workflows: [] }))
-  return workflows.filter(({ ended }) => !ended)
+  const query = { key_prefix: key || text, path, group } // a shard of 0.2.0 refuses exact_key
+  const { workflows } = await listWorkflows(query, MAX_ROWS).catch(() => ({ workflows: [] }))
+  return workflows.filter((workflow) => !workflow.ended && (!key || workflow.key === key))
 }
 
 function commandOf({ path, ...others }) {

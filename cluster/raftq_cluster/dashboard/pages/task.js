@@ -381,6 +381,7 @@ class Task extends Page {
     if (isSchedules(queue)) return [html`<a class="button" href="schedules.html">Schedules</a>`, gone]
     // Also a failed child, which cannot be requeued.
     if (cancelled) return hasEnded({ queue }) && [undoButton(this.data.task), rerun, gone]
+    if (state === 'retrying' && isTopic(queue)) return [edit, stop, gone] // it waits for a subscriber
     return {
       failed: [button('requeue', 'Requeue', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
       waiting: [edit, away, stop, gone],
