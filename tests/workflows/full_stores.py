@@ -136,8 +136,11 @@ def _limit_prefix_tasks(node: RunningNode) -> int:
 LIMITS: Final = (_limit_memory, _limit_disk, _limit_prefix_bytes, _limit_prefix_tasks)
 
 
-async def check_drains(seed: int) -> Counter[str]:
-    """Check the application of a seed. Return how many calls it had, and how many seconds they took."""
+async def check_drains(seed: int, error: str = "") -> Counter[str]:
+    """Check the application of a seed. Return how many calls it had, and how many seconds they took.
+
+    Once the store is full, each of its calls gets ``error``, as in an outage.
+    """
     random = Random(seed)
     functions, depth = random_application(random)
     limit = LIMITS[seed % len(LIMITS)]
@@ -153,6 +156,8 @@ async def check_drains(seed: int) -> Counter[str]:
         for _ in range(limit(node) // 100_000):
             await client.modify(inserts=[raftq.Insert(OTHER_QUEUE, "x" * 100_000)])
         accepted = await _fill(client, code.entries[0].queue, depth)
+        for task in await client.tasks(code.entries[0].queue) if error else ():
+            await client.modify(changes=[task.change(err=error)])
         for pool in pools:
             own = await stack.enter_async_context(raftq.AsyncClient(url))
             worker = code.app.worker(client=own, only=pool, concurrency=random.choice((1, 4, 16)))

@@ -21,6 +21,10 @@ async def test_full_store_finishes_the_work_of_a_random_application(seed):
     await full_stores.check_drains(seed)
 
 
+async def test_full_store_drains_although_errors_have_filled_its_headroom():
+    await full_stores.check_drains(0, error="x" * 32_000)
+
+
 async def test_check_drains_notices_if_no_run_leads(monkeypatch):
     monkeypatch.setattr(draining, "_may_lead", lambda *_: False)
     monkeypatch.setattr(full_stores, "STALL_S", 30)

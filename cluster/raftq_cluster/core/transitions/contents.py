@@ -95,7 +95,9 @@ def uncount_contents(state: State, task: Task) -> None:
 def _count_sizes(state: State, task: Task, sign: int) -> None:
     value = task.value
     shared = task.shared
-    size_bytes = len(value) + len(shared.err)
+    size_bytes = len(value)
+    if shared.err:
+        count_error(state, task, sign * len(shared.err))
     if shared.optional and (more_bytes := optional_bytes(shared.optional)):
         size_bytes += more_bytes
         if has_stored_side_value(shared.optional):
@@ -116,6 +118,13 @@ def count_bytes(state: State, task: Task, change: int) -> None:
     state.value_bytes += change
     task.queue.size_bytes += change
     task.queue.usage.size_bytes += change
+
+
+def count_error(state: State, task: Task, change: int) -> None:
+    """Like ``count_bytes``, for a task's error text."""
+    count_bytes(state, task, change)
+    state.error_bytes += change
+    task.queue.usage.error_bytes += change
 
 
 def count_stored(state: State, queue: Queue, size_bytes: int, sign: int) -> None:

@@ -14,10 +14,12 @@ operation's *level* says how much of the headroom it may use (see ``growth``). T
   operators. Its headroom is another 1/16 of that space. Operators are exempt.
 - A cap (``PrefixCap``) applies to one prefix. Its headroom is as large as the cap itself.
 
-A limit is compared with the size after the operation. There are two exceptions:
+A limit is compared with the size after the operation. There are three exceptions:
 
 - While the store is below ``full_at``, new work may take the store past that limit, by up to an eighth of the headroom.
   This lets the store actually become full.
+- A store limit that refuses no error text does not count those texts against a leading run, and neither do its shares.
+  An outage could otherwise fill the headroom with errors. The disk's limit and the caps are firm, and count them.
 - Before log format 3, a workflow may use extra headroom: twice the size of its own logs, but never more than the level
   ``END`` allows. The workflow that has appended last can then keep appending, until it finishes. A modification for
   several workflows gets no such allowance. In later formats, ``draining`` prevents deadlocks instead.
@@ -124,6 +126,8 @@ def _store_fits(growth: Growth, limit: StoreLimit, added_bytes: int, error_bytes
         level = ERRORS
     elif level == NEW and used < limit.full_at:
         level += 1
+    if not limit.limits_errors:
+        used -= growth.spared_bytes
     return _fits(growth, level, used, added_bytes, limit.full_at, limit.headroom)
 
 
@@ -160,7 +164,10 @@ def _over_share(growth: Growth, prefix: str, limit: StoreLimit, added_bytes: int
     of_others = growth.store_bytes - own + added_bytes - usage.added_bytes
     available = max(0, limit.full_at - limit.reserve - of_others)
     share = available * SHARE_RATIO // (SHARE_RATIO + 1)
-    if _prefix_fits(growth, usage, own, share, available // _SHARE_HEADROOM_DIVISOR):
+    headroom = available // _SHARE_HEADROOM_DIVISOR
+    if not limit.limits_errors and usage.added_bytes > usage.error_bytes:
+        own -= min(usage.spared_bytes, headroom)  # any more, and one prefix could fill the store
+    if _prefix_fits(growth, usage, own, share, headroom):
         return None
     return _quota_used(limit.name, limit.value, prefix)
 

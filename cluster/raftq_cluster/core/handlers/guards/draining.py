@@ -92,6 +92,7 @@ def admission(
     leads = _common_mark(state, operation, writers)
     if leads:
         growth.level = max(growth.level, END)
+        _spare_errors(state, growth)
     refusal = ceilings.refusal(state, operation, growth)
     if leads:
         return Admission(refusal, pruned, leads, leads_alone=_needs_last_eighth(operation, growth))
@@ -103,10 +104,17 @@ def admission(
     previous = state.leading_runs.get(leads, {})
     if _is_held_back(state, task) or _is_advancing(state, previous.values()):
         return Admission(refusal)
+    _spare_errors(state, growth)
     if state.leading_runs and _needs_last_eighth(operation, growth):
         return Admission(refusal)
     growth.level = max(growth.level, BEGIN) + 1 if previous else END
     return Admission(ceilings.refusal(state, operation, growth), pruned, leads, task)
+
+
+def _spare_errors(state: State, growth: Growth) -> None:
+    growth.spared_bytes = state.error_bytes
+    for prefix in growth.by_prefix.keys() & state.usage_by_prefix.keys():
+        growth.by_prefix[prefix].spared_bytes = state.usage_by_prefix[prefix].error_bytes
 
 
 def _needs_last_eighth(operation: op.Modify, growth: Growth) -> bool:

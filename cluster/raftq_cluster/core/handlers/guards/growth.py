@@ -61,7 +61,9 @@ ERRORS: Final = 8
 class PrefixGrowth:
     """The tasks and bytes stored under one name prefix, and how many an operation adds (negative if it removes)."""
 
-    __slots__ = ("added_bytes", "added_tasks", "error_bytes", "stored_bytes", "stored_tasks")
+    __slots__ = (
+        "added_bytes", "added_tasks", "error_bytes", "spared_bytes", "stored_bytes", "stored_tasks",
+    )  # fmt: skip
 
     def __init__(self, stored_tasks: int, stored_bytes: int) -> None:
         self.stored_tasks = stored_tasks
@@ -70,6 +72,7 @@ class PrefixGrowth:
         self.added_bytes = 0
         # The part of ``added_bytes`` that may use all the headroom above a limit, such as error texts.
         self.error_bytes = 0
+        self.spared_bytes = 0  # this prefix's part of ``Growth.spared_bytes``
 
 
 class Growth:
@@ -81,16 +84,25 @@ class Growth:
         journal_bytes: if the operation continues exactly one workflow at the level ``CONTINUE``, the size of that
             workflow's logs; otherwise 0.
         level: how many eighths of the headroom above a storage limit the operation may use.
+        spared_bytes: the size of the stored error texts if the operation belongs to a leading run; otherwise 0.
         store_bytes: the logical size of the store before the operation.
     """
 
-    __slots__ = ("by_prefix", "is_complete", "journal_bytes", "level", "store_bytes")
+    __slots__ = (
+        "by_prefix",
+        "is_complete",
+        "journal_bytes",
+        "level",
+        "spared_bytes",
+        "store_bytes",
+    )
 
     def __init__(self, store_bytes: int) -> None:
         self.by_prefix: dict[str, PrefixGrowth] = {}
         self.is_complete = True
         self.journal_bytes = 0
         self.level = CONTINUE
+        self.spared_bytes = 0
         self.store_bytes = store_bytes
 
 

@@ -259,7 +259,7 @@ def discard(state: State) -> None:
         for doc in old_set.docs.values():
             docs.put_doc(docs.open_set(DELETIONS_NAMESPACE, old_set.key, old_set.lock), doc)
     state.docs = docs
-    state.value_bytes = state.stored_bytes = 0
+    state.value_bytes = state.error_bytes = state.stored_bytes = 0
     state.overhead = Overhead()
     state.workflows = WorkflowIndex(state.overhead)
     state.usage_by_prefix = {}

@@ -28,10 +28,10 @@ LARGE = b'"%b"' % (b"x" * 998)
 NEXT = "/app/next"
 
 
-def fits(table: WorkflowTable, level: int, *parts: Any) -> bool:
+def fits(table: WorkflowTable, level: int, *parts: Any, is_disk: bool = False) -> bool:
     """Send a modification to a store that has just used up this level of its headroom."""
     full_at = table.machine.growth(request()).store_bytes - level * EIGHTH
-    limit = StoreLimit("max_stored_bytes", 1, "", full_at, 8 * EIGHTH)
+    limit = StoreLimit("any", 1, "", full_at, 8 * EIGHTH, limits_errors=is_disk)
     header = op.RequestHeader(ceilings=Ceilings(limits=[limit]))
     return isinstance(table.send(*parts, header=header), Modified)
 
@@ -66,6 +66,36 @@ def test_refused_commit_takes_the_lead_and_passes_it_to_its_follow_ups() -> None
     table.accepted(deleting(table.task("aa")), deleting(table.task("ab")))
     assert fits(table, END - 1, *follow_up(second, "b"))
     assert leaders(table) == {"b"}
+
+
+def with_errors(size_bytes: int) -> WorkflowTable:
+    table = WorkflowTable()
+    table.accepted(op.Insert("/app/failing", "inserted", err="x" * (size_bytes // 2)))
+    table.accepted(changing(table.insert("/app/failing"), err="x" * (size_bytes // 2)))
+    return table
+
+
+def test_errors_take_no_room_from_the_leading_run_except_on_a_full_disk() -> None:
+    table = with_errors(4 * EIGHTH)
+    parts = follow_up(running(table), "a")
+    assert not fits(table, END + 3, *parts, is_disk=True)
+    assert not fits(table, END + 4, *parts)
+    assert fits(table, END + 3, *parts)
+    assert not fits(table, END + 3, *follow_up(running(table), "b", "/app/other"))
+    assert fits(table, END + 3, *follow_up(table.claim_one(NEXT), "aa"), op.Insert(NEXT, "ab"))
+    table.accepted(deleting(table.task("inserted")))
+    assert not fits(table, END + 3, *follow_up(table.claim_one(NEXT), "ac"), op.Insert(NEXT, "ad"))
+
+
+@pytest.mark.parametrize(("over_bytes", "leads"), [(16_000, {"a"}), (28_000, set())])
+def test_leading_run_exceeds_a_share_by_at_most_a_second_headroom(
+    over_bytes: int, leads: set[str]
+) -> None:
+    table = with_errors(14 * 16_000 + over_bytes)  # the share has 14 times its headroom of 16,000
+    limit = StoreLimit("any", 1, "", 16 * 16_000, 0, reserve=0)
+    header = op.RequestHeader(ceilings=Ceilings(limits=[limit]))
+    table.send(*follow_up(running(table), "a"), header=header)
+    assert leaders(table) == leads
 
 
 def test_each_prefix_has_its_own_lead() -> None:
