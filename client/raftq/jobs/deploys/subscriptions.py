@@ -117,7 +117,8 @@ async def unsubscribe_abandoned(
 ) -> None:
     """End the subscriptions of the functions that have no worker, and a copy that has waited for a week.
 
-    This bounds the copies of a deleted function about which :func:`unsubscribe_deleted` is in doubt.
+    This bounds the copies of a deleted function about which :func:`unsubscribe_deleted` is in doubt. The list of
+    workers can be incomplete, as after a node's restart, so it acts only if the nodes can hold a subscription.
     """
     with suppress(PermissionDenied, TooLarge):
         before_ms = await client.time() - ABANDONED_MS
@@ -130,7 +131,7 @@ async def unsubscribe_abandoned(
             workers = await client.diagnostics.workers()
             abandoned -= {queue for worker in workers for queue in worker.queues}
         for subscription in missing:
-            if subscription.queue in abandoned:
+            if subscription.queue in abandoned and await _can_hold(client):
                 await _end(client, subscription)
 
 

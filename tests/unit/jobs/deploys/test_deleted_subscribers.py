@@ -142,3 +142,11 @@ async def test_subscriber_that_is_a_week_behind_keeps_subscription_between_its_w
     await fleet.client.configure("/shop/mail", paused=False)
     await fleet.start(fleet.release(**COMMON))
     assert await fleet.subscribers() == ["mail"]
+
+
+async def test_subscriber_in_doubt_keeps_subscription_while_the_nodes_cannot_hold_it():
+    async with fleet_in_memory(log_format=2) as fleet:
+        await leave_copy_for(fleet, WEEK_S + HOUR_S)
+        await fleet.start(fleet.release(**COMMON))
+        await asyncio.sleep(130)
+        assert await fleet.subscribers() == ["mail"]
