@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Client } from "../src/client.ts";
 import { Snooze } from "../src/errors.ts";
 import { addCost, Refusals } from "../src/limits.ts";
 
@@ -28,4 +29,17 @@ test("a job that is first after each pause lets others pass", () => {
   const refusals = new Refusals();
   const scopes = Array.from({ length: 5 }, () => refusals.narrowed("oversized", snooze).scope);
   assert.deepEqual(scopes, ["limit", "limit", "job", "limit", "limit"]);
+});
+
+test("modify sends no estimate of a task that others may claim, because that needs the permission claim", async (t) => {
+  const client = new Client("http://127.0.0.1:1", { claimant: "me" });
+  const { mock } = t.mock.method(client, "request", async () => ({}));
+  const cost = { tokens: 5 };
+  const tasks = [{ queue: "/a" }, { queue: "/a", claimant: "other" }, { queue: "/a", claimant: "me" }, {}];
+  await client.modify({ deletes: tasks.map((task) => ({ ...task, id: "x", version: 1, cost })) });
+  const { deletes } = mock.calls[0]!.arguments[2] as { deletes: { cost?: object }[] };
+  assert.deepEqual(
+    deletes.map((sent) => sent.cost),
+    [undefined, undefined, cost, cost],
+  );
 });
