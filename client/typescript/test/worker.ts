@@ -396,9 +396,7 @@ export function blockedLoopTests(port: number): void {
         Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_020);
         await aborted(signal);
       },
-      // With a free slot, a claim would wait during the block. A ping that times out then closes its connection, and
-      // the node releases the job that it has just given to that claim, which resets the count of expired leases.
-      { leaseMs: 1_000, concurrency: 1 },
+      { leaseMs: 1_000 },
     );
     await assert.rejects(job.result(), { code: "failed", message: /lease expired 3 times/ });
     assert.ok(runs <= 3, `${runs} runs`);

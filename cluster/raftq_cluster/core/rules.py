@@ -138,6 +138,9 @@ CHILD_STREAMS: Final = Feature(
 FAILS_WITHOUT_ERROR: Final = Feature(
     3, "A worker's move to a dead-letter queue is recorded as failed, even without an error."
 )
+KEEPS_EXPIRED_LEASES: Final = Feature(
+    3, "A claim that never reaches its worker does not reset a task's count of expired leases."
+)
 FEATURES: Final[Sequence[Feature]] = (
     KEEPS_SIGNALS,
     TEXT_IN_ANY_LAYOUT,
@@ -171,4 +174,5 @@ FEATURES: Final[Sequence[Feature]] = (
     NAMES_CAUSES,
     CHILD_STREAMS,
     FAILS_WITHOUT_ERROR,
+    KEEPS_EXPIRED_LEASES,
 )

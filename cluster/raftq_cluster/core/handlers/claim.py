@@ -23,6 +23,7 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     TaskRow,
 )
+from raftq_cluster.core.rules import KEEPS_EXPIRED_LEASES
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.claim_order.groups import Group
 from raftq_cluster.core.tables.idempotency import record_key_of
@@ -162,7 +163,8 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
         if task is not None and task.version == row.version:
             if row.claims == 1:
                 lifecycle.reset_claims(state, task)
-            release = op.Change(row.id, row.version, arrival=op.DELAY, ms=0)
+            count = row.expired_leases if state.rules >= KEEPS_EXPIRED_LEASES.log_format else 0
+            release = op.Change(row.id, row.version, arrival=op.DELAY, expired_leases=count)
             modify_parts.commit_change(state, release, row.claimant)
     return Done()
 
