@@ -37,7 +37,7 @@ test("modify sends no estimate of a task that others may claim, because that nee
   const cost = { tokens: 5 };
   const tasks = [{ queue: "/a" }, { queue: "/a", claimant: "other" }, { queue: "/a", claimant: "me" }, {}];
   await client.modify({ deletes: tasks.map((task) => ({ ...task, id: "x", version: 1, cost })) });
-  const { deletes } = mock.calls[0]!.arguments[2] as { deletes: { cost?: object }[] };
+  const { deletes } = mock.calls[0]!.arguments[2] as unknown as { deletes: { cost?: object }[] };
   assert.deepEqual(
     deletes.map((sent) => sent.cost),
     [undefined, undefined, cost, cost],
