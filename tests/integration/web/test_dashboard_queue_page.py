@@ -30,6 +30,8 @@ def press(page: Page, button: str) -> Locator:
 
 
 def confirm(page: Page, outcome: str) -> None:
+    # An earlier test's toast can have the same text.
+    page.locator("rq-toast").evaluate_all("toasts => toasts.forEach((toast) => toast.remove())")
     page.get_by_role("dialog").locator(".primary").click()
     expect(page.locator("rq-toast").last).to_contain_text(outcome)
 

@@ -67,8 +67,10 @@ const FLAGS = {
 // The search is useful without them: their list needs a leader, and not every text can be a key.
 async function liveWorkflows({ key, text, path, group }) {
   if (!key && !text) return []
-  const query = { key_prefix: key || text, path, group } // a shard of 0.2.0 refuses exact_key
-  const { workflows } = await listWorkflows(query, MAX_ROWS).catch(() => ({ workflows: [] }))
+  const list = (query) => listWorkflows({ ...query, path, group }, MAX_ROWS)
+  const byPrefix = () => list({ key_prefix: key || text })
+  const found = key ? list({ exact_key: key }).catch(byPrefix) : byPrefix() // a shard of 0.2.0 refuses exact_key
+  const { workflows } = await found.catch(() => ({ workflows: [] }))
   return workflows.filter((workflow) => !workflow.ended && (!key || workflow.key === key))
 }
 
