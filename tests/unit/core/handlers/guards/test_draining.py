@@ -87,12 +87,15 @@ def test_errors_take_no_room_from_the_leading_run_except_on_a_full_disk() -> Non
     assert not fits(table, END + 3, *follow_up(table.claim_one(NEXT), "ac"), op.Insert(NEXT, "ad"))
 
 
-@pytest.mark.parametrize(("over_bytes", "leads"), [(16_000, {"a"}), (28_000, set())])
+@pytest.mark.parametrize(
+    ("over_bytes", "is_disk", "leads"),
+    [(16_000, False, {"a"}), (28_000, False, set()), (16_000, True, set())],
+)
 def test_leading_run_exceeds_a_share_by_at_most_a_second_headroom(
-    over_bytes: int, leads: set[str]
+    over_bytes: int, is_disk: bool, leads: set[str]
 ) -> None:
     table = with_errors(14 * 16_000 + over_bytes)  # the share has 14 times its headroom of 16,000
-    limit = StoreLimit("any", 1, "", 16 * 16_000, 0, reserve=0)
+    limit = StoreLimit("any", 1, "", 16 * 16_000, 0, limits_errors=is_disk, reserve=0)
     header = op.RequestHeader(ceilings=Ceilings(limits=[limit]))
     table.send(*follow_up(running(table), "a"), header=header)
     assert leaders(table) == leads
