@@ -14,11 +14,10 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from operator import attrgetter
 from typing import Final
 
+from raftq_cluster.backends.api import FIRST_PAGE, TaskPage
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.queries import ANY_SIZE, Groups, Queues, Tasks
 from raftq_cluster.core.request_header import AS_NEW_WORK
@@ -40,6 +39,7 @@ MAX_REST_S: Final = 2.0
 # The time between two scans, which find the messages that other nodes have parked. It grows with their cost.
 SCAN_S: Final = 10.0
 SCAN_S_PER_MESSAGE: Final = 0.002
+SCAN_PAGE_SIZE: Final = 500
 # The lane of the messages that wait for a queue that has not subscribed, or only need to be completed. There is just
 # one, because publishers choose the names of such queues.
 _NOBODY: Final = ""
@@ -128,7 +128,7 @@ class Backlog:
         has_joined = any(queue not in self._subscribed for queue in subscribers.by_queue)
         self._subscribed = subscribers.by_queue
         if self._scan_s <= now_s or (has_joined and _NOBODY in self._lanes):
-            await self._scan(now_s)
+            await self._scan(subscribers, now_s)
             return
         for queue, ids in due.items():
             lane = self._lanes[queue]
@@ -137,22 +137,23 @@ class Backlog:
                 del self._lanes[queue]
             await asyncio.sleep(0)  # the memory backend never yields to other tasks
 
-    async def _scan(self, now_s: float) -> None:
+    async def _scan(self, subscribers: Subscribers, now_s: float) -> None:
         """Rebuild the lanes. The relay may append to them meanwhile."""
         lengths = {queue: len(lane.ids) for queue, lane in self._lanes.items()}
-        query = Tasks(self._topic, "", (), MAX_NUMBER, False, "retrying", max_value_bytes=0)
-        rows = sorted(await self._store.read(query), key=attrgetter("created"))
-        subscribers = await self._store.subscribers(self._topic)
-        self._scan_s = now_s + SCAN_S + SCAN_S_PER_MESSAGE * len(rows)
         found: dict[str, deque[str]] = {
             queue: deque() for queue in (_NOBODY, *subscribers.by_queue)
         }
-        for start in range(0, len(rows), BATCH_SIZE):
-            for row in filter(is_parked, rows[start : start + BATCH_SIZE]):
+        query = Tasks(self._topic, "", (), SCAN_PAGE_SIZE, False, "retrying", max_value_bytes=0)
+        cursor, count = FIRST_PAGE, 0
+        while cursor:
+            rows, cursor = await self._store.read(TaskPage(query, cursor))
+            count += len(rows)
+            for row in filter(is_parked, rows):
                 owed = Message(row, subscribers).owed
                 for queue in found if has_header_on_disk(row) else _lanes_for(owed, subscribers):
                     found[queue].append(row.id)
             await asyncio.sleep(0)
+        self._scan_s = now_s + SCAN_S + SCAN_S_PER_MESSAGE * count
         for queue, lane in self._lanes.items():
             found.setdefault(queue, deque()).extend(islice(lane.ids, lengths.get(queue, 0), None))
         self._lanes = {queue: self._lanes.get(queue) or _Lane() for queue in found if found[queue]}

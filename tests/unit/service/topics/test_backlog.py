@@ -8,7 +8,9 @@ from tests.support.in_process.topics import MAIL, PAID, POINTS, topic_node
 
 from raftq.wire.durations import HOUR_MS
 from raftq_cluster.auth.tokens import Cap
-from raftq_cluster.service.topics.backlog import SCAN_S
+from raftq_cluster.backends.api import TaskPage
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.topics.backlog import SCAN_PAGE_SIZE, SCAN_S
 from raftq_cluster.service.topics.stored import HOLD_MS
 
 pytestmark = pytest.mark.asyncio
@@ -56,6 +58,29 @@ async def test_lane_of_full_subscriber_writes_nothing(node):
     index = node.backend.status().index
     await asyncio.sleep(2 * SCAN_S)
     assert node.backend.status().index == index
+
+
+async def test_scan_reads_a_long_backlog_in_parts(node, monkeypatch):
+    """Sorting and freeing a million rows at once would stall the leader for an election timeout."""
+    await with_full_mail(node)
+    for _ in range(2):
+        await node.publish(*range(SCAN_PAGE_SIZE))
+    await node.after(4_000)
+    sizes = []
+    read = node.backend.read
+
+    async def counting_read(query, **options):
+        result = await read(query, **options)
+        if isinstance(query, Tasks | TaskPage):
+            sizes.append(len(result.value.rows if isinstance(query, TaskPage) else result.value))
+        return result
+
+    monkeypatch.setattr(node.backend, "read", counting_read)
+    await asyncio.sleep(2 * SCAN_S)
+    assert max(sizes) == SCAN_PAGE_SIZE
+    await node.ask("configure", pattern=MAIL)
+    await node.after(4_000)
+    assert await node.tasks(PAID) == []
 
 
 async def test_relay_needs_one_modification_for_message_beside_full_subscriber(node):
