@@ -94,6 +94,13 @@ async def test_bottlenecks_name_the_holds_of_a_queue_and_its_limit(node: Node) -
     assert (await holds())[1:] == [{"/m/api": "paused"}, {"/m/api": "paused", "/m/empty": "paused"}]
 
 
+async def test_bottlenecks_name_no_hold_of_another_member_of_the_limit(node: Node) -> None:
+    await node.share()
+    await node.service.run([configure("/m/a", uses="/m/api", paused=True)])
+    reply = await ask(node.reader_of("/m/b"), "bottlenecks", exact=["/m/a", "/m/b", "/m/api"])
+    assert [row.holds for row in reply.bottlenecks if row.holds] == []
+
+
 async def test_bottlenecks_give_the_order_of_an_empty_queue(node: Node) -> None:
     await node.service.run([configure("/m/c", order="fifo")])
     reply = await ask(node.service, "bottlenecks", exact=["/m/a", "/m/c", "/m/d"])
